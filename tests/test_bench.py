@@ -14,7 +14,7 @@ from smartgw_hosts.ownership.formula import owner
 from smartgw_hosts.protocol.challenge import Challenge, judge, request
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
-from tests.bench import plot, report
+from tests.bench import history, plot, report
 from tests.bench.__main__ import arguments
 from tests.bench.cases import (
     APP,
@@ -121,7 +121,7 @@ def samples(*values: tuple[float, float]) -> list[Sample]:
 def test_busy_samples_are_set_aside(
     values: Sequence[tuple[float, float]], cpu: float, counted: int, aside: int, noisy: bool
 ) -> None:
-    """Issue 4: medians; samples on a busy machine are set aside and counted."""
+    """12.7: medians; samples on a busy machine are set aside and counted."""
     result = row("get-1k-c1", "nginx", samples(*values))
     found = (result.cpu_us, result.samples, result.set_aside, result.noisy)
     assert found == (cpu, counted, aside, noisy)
@@ -131,7 +131,7 @@ def test_busy_samples_are_set_aside(
 
 
 def test_stolen_time_counts_as_busy() -> None:
-    """Issue 4: what the hypervisor takes was not ours."""
+    """12.7: what the hypervisor takes was not ours."""
     stat = "cpu  100 0 50 9999 800 1 2 47 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"
     assert busy_seconds(stat) == pytest.approx(2.0)
 
@@ -149,7 +149,7 @@ ROWS = [
 
 
 def test_ratios_are_against_the_best_variant() -> None:
-    """Issue 4: against nginx's best, and against Caddy."""
+    """12.7: against nginx's best, and against Caddy."""
     text = report.case_table(ROWS, "get-1k-c1")
     ours = next(line for line in text.splitlines() if line.startswith("| smartgw"))
     assert [cell.strip() for cell in ours.split("|")][4:6] == ["1.50", "0.30"]
@@ -161,8 +161,8 @@ def test_ratios_are_against_the_best_variant() -> None:
 def test_the_overview_has_a_line_for_each_case() -> None:
     """12.7: tables with ratios, with nothing where nothing was measured."""
     lines = report.overview(ROWS).splitlines()
-    assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  | 0.30 |"
-    assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |"
+    assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  |  | 0.30 |"
+    assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |"
 
 
 def test_the_json_has_the_members_of_the_contract() -> None:
@@ -176,7 +176,7 @@ def test_the_json_has_the_members_of_the_contract() -> None:
 
 
 def test_only_what_is_between_the_markers_is_replaced() -> None:
-    """Issue 4: tables for the docs are made by the command."""
+    """12.7: tables for the docs are made by the command."""
     page = f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n"
     fresh = report.replaced(page, "new\n")
     assert fresh == f"before\n{report.BEGIN}\n\nnew\n\n{report.END}\nafter\n"
@@ -186,12 +186,29 @@ def test_only_what_is_between_the_markers_is_replaced() -> None:
 
 
 def test_the_plot_is_well_formed() -> None:
-    """Issue 4: a plot for the docs; cases without nginx have no bar."""
-    root = ET.fromstring(plot.svg(ROWS))
-    texts = [element.text for element in root.iter("{http://www.w3.org/2000/svg}text")]
-    assert "1.50x (24.0)" in texts
-    assert "get-1k-c32" not in texts
+    """12.7: bars of one scale, ours with its default settings."""
+    more = [Row(DIRECT, "envoy", cpu_us=50.0), Row(DIRECT, "smartgw_nolog", cpu_us=20.0)]
+    root = ET.fromstring(plot.svg([*ROWS, *more]))
+    _, *bars = root.iter("{http://www.w3.org/2000/svg}rect")
+    assert [bar.get("width") for bar in bars] == ["60", "120"]
     assert ET.fromstring(plot.svg([])) is not None
+
+
+def test_the_history_has_one_column_for_each_release() -> None:
+    """12.7: a second run of a release replaces its first, and earlier releases stay."""
+    page = f"{report.BEGIN}\n{report.table(['case', '1.0'], [['gone', '1.90']])}\n{report.END}"
+    page = history.with_release(page, "1.1", ROWS)
+    assert "| case | 1.0 | 1.1 |" in page
+    assert "| gone | 1.90 |  |\n| get-1k-c1 |  | 1.50 |" in page
+    assert history.with_release(page, "1.1", ROWS) == page
+
+
+def test_more_clusters_forward_more() -> None:
+    """12.7, 4.1: two clusters forward half of their requests, so they serve less than twice."""
+    rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(DIRECT, "smartgw_forward-32", cpu_us=40.0)]
+    _, _, one, two, *_ = report.clusters(rows).splitlines()
+    assert one == "| 1 | 0 % | 20.0 | 1.00 |"
+    assert two.startswith("| 2 | 50 % | 30.0 | 1.3")
 
 
 def test_names_choose_cases_and_proxies() -> None:
@@ -215,7 +232,7 @@ def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[s
 
 @pytest.mark.parametrize("crowd", CROWDS, ids=lambda crowd: crowd.name)
 def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
-    """Issue 4: 100,000 routes and hosts."""
+    """12.7: 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]
     assert len(crowd.apps) == crowd.hosts
     assert len(apps) == len(set(apps)) == crowd.routes == len(crowd.hostnames)
@@ -225,7 +242,7 @@ def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
 
 
 def test_wrk_asks_the_hostnames_in_turn() -> None:
-    """Issue 4: 100,000 routes and hosts."""
+    """12.7: 100,000 routes and hosts."""
     assert 'names = {"a.test","b.test"}' in rotation_script(["a.test", "b.test"])
 
 
@@ -288,10 +305,10 @@ def test_a_host_that_dials_is_compared_with_a_direct_one() -> None:
     assert report.tunnel(rows[:1]) == ""
 
 
-@pytest.mark.parametrize("dead_owner", [False, True])
-def test_the_right_cluster_owns_the_app_that_is_asked_for(dead_owner: bool) -> None:
+@pytest.mark.parametrize(("count", "dead_owner"), [(2, False), (32, False), (3, True)])
+def test_the_right_cluster_owns_the_app_that_is_asked_for(count: int, dead_owner: bool) -> None:
     """4.1: what is measured is a forward, and with the owner dead a failover."""
-    entry, *others = clusters_of("bench", dead_owner=dead_owner)
+    entry, *others = clusters_of("bench", count, dead_owner=dead_owner)
     assert owner(APP, ["bench", entry, *others]) == (others[0] if dead_owner else "bench")
 
 

@@ -50,7 +50,7 @@ class Case:
 
     `fields` are header lines, `body` is the size of a POST's. With `websocket` a request is one
     message and its echo. `tls`: over HTTPS. `streams`: requests at once on a connection, by HTTP/2;
-    0 for HTTP/1.1.
+    0 for HTTP/1.1. `half_load`: clients pause, so that the proxy gets half of its highest rate.
     """
 
     name: str
@@ -63,6 +63,7 @@ class Case:
     tls: bool = False
     streams: int = 0
     hostname: str = HOSTNAME
+    half_load: bool = False
 
 
 TUNNEL = "tunnel-1k"
@@ -73,6 +74,8 @@ CASES = (
     Case(DIRECT, "GET 1 KiB, 32 connections", 32),
     Case("get-1k-c256", "GET 1 KiB, 256 connections", 256),
     Case("get-1k-browser-c32", "GET 1 KiB, a browser's header fields", 32, fields=_BROWSER),
+    Case("half-load-c1", "GET 1 KiB at half the highest rate, 1 connection", 1, half_load=True),
+    Case("half-load-c256", "the same with 256 connections", 256, half_load=True),
     Case("get-64k-c32", "GET 64 KiB, 32 connections", 32, "/64k"),
     Case("get-1m-c8", "GET 1 MiB, 8 connections", 8, "/1m"),
     Case("post-16k-c32", "POST 16 KiB, 32 connections", 32, "/post", body=POST_BYTES),
@@ -109,6 +112,7 @@ CASES = (
 
 FORWARDED = ("get-1k-c1", "get-1k-c32", "get-64k-c32", "post-16k-c32")
 """The cases in which forwards to another cluster are measured."""
+MOST_CLUSTERS = 32
 
 RULED = {
     app: Case(f"rules-{name}", what, 32, hostname=f"{app}.{BASE_DOMAIN}")
@@ -166,8 +170,11 @@ class Crowd:
 
 FEW = Crowd("many-routes-10", "10 routes to 10 hosts", 10, 10)
 MANY = Crowd("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_000)
-MANY_HOSTS = Crowd("many-hosts-100000", "100,000 routes to 90,010 hosts", 100_000, 90_010)
-CROWDS = (FEW, MANY, MANY_HOSTS)
+MANY_HOSTS = Crowd("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
+MOST = Crowd("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
+LARGEST = (MANY_HOSTS, MOST)
+"""Measured for our gateway only, and not by `--quick`: they take minutes to start."""
+CROWDS = (FEW, MANY, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
     *(IDLE, *(case.name for case in RULED.values()), *(crowd.name for crowd in CROWDS)),

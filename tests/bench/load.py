@@ -119,6 +119,17 @@ end
 """
 
 
+def half_load_script(connections: int, highest_rps: float) -> str:
+    """A script for wrk whose clients pause at random, so that they send half of `highest_rps`."""
+    # A client's cycle is its pause and one request. wrk pauses for whole milliseconds.
+    mean_ms = 1000 * (2 * connections - 1) / highest_rps
+    return f"""\
+function delay()
+  return math.floor(-{mean_ms:.4f} * math.log(1 - math.random()) + math.random())
+end
+"""
+
+
 def rotation_script(hostnames: Sequence[str]) -> str:
     """A script for wrk that asks the hostnames in an order that no cache can follow.
 

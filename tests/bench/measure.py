@@ -8,7 +8,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.bench import load, proc, stats
@@ -88,6 +88,14 @@ def warm(turn: Turn) -> None:
                 asker.take()
 
 
+def at_half_load(turn: Turn) -> Turn:
+    """Find the proxy's highest rate, and return a turn with half of it. Raises LoadFailed."""
+    highest = load.run(turn.case, turn.running.port, 1, None).rps
+    script = turn.running.site.folder / f"{turn.name}.lua"
+    script.write_text(load.half_load_script(turn.case.connections, highest))
+    return replace(turn, script=script)
+
+
 def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
     """One sample. Raises LoadFailed."""
     running = turn.running
@@ -117,9 +125,10 @@ def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list
     One round is always made, a further one only while `deadline` (monotonic) is not over. What
     fails is said on stderr and has no row.
     """
-    samples: dict[Turn, list[Sample]] = {turn: [] for turn in turns}
     for turn in turns:
         warm(turn)
+    turns = [at_half_load(turn) if turn.case.half_load else turn for turn in turns]
+    samples: dict[Turn, list[Sample]] = {turn: [] for turn in turns}
     for number in range(pace.rounds):
         if number and time.monotonic() > deadline:
             say(f"{turns[0].name}: time is over after {number} rounds of {pace.rounds}")

@@ -4,7 +4,6 @@ Owns how they are configured, with all their defaults, the rules of their apps, 
 of its own, that two run and end as one process tree: `python -m tests.bench.ours CONFIG...`.
 """
 
-import itertools
 import json
 import os
 import signal
@@ -52,9 +51,10 @@ RULES: Mapping[str, Mapping[str, object]] = {
 """The rules of the apps of `RULED`."""
 
 
-def smartgw(site: Site, *, log: bool = True, compiled: bool = True) -> Launch:
+def smartgw(site: Site, *, log: bool = True, compiled: bool = True, workers: int = 1) -> Launch:
     """One gateway. `compiled`: as `smartgw compile` leaves it, which is done before."""
     sections: Sections = {} if log else {"log": {"access": "off"}}
+    sections = {**sections, "processes": {"workers": workers}}
     return Launch(
         [sys.executable, "-m", "smartgw", "serve", "--config", str(_config(site, sections))],
         {} if compiled else {"SMARTGW_NATIVE": "off"},
@@ -96,14 +96,17 @@ def earlier(site: Site, checkout: Path) -> Launch:
     return Launch(command, {"PYTHONPATH": str(checkout)})
 
 
-def forwarding(site: Site, *, tls: bool = False, dead_owner: bool = False) -> Launch:
+def forwarding(
+    site: Site, *, tls: bool = False, dead_owner: bool = False, clusters: int = 2
+) -> Launch:
     """Two gateways: a request comes to that of a cluster without hosts, and is served by that of
     the benchmark's hosts.
 
-    That one owns the app, or, with `dead_owner`, a third cluster that is not there.
+    That one owns the app, or, with `dead_owner`, a third cluster that is not there. Further
+    `clusters` are only listed.
     """
     port, internal, nobody = site.spare_ports
-    entry, *others = clusters_of(site.cluster, dead_owner=dead_owner)
+    entry, *others = clusters_of(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
     urls = {
         entry: f"http://127.0.0.1:{site.port}",
         **dict.fromkeys(others, f"http://127.0.0.1:{nobody}"),
@@ -137,13 +140,14 @@ def forwarding(site: Site, *, tls: bool = False, dead_owner: bool = False) -> La
     return Launch([sys.executable, "-m", "tests.bench.ours", *map(str, configs)])
 
 
-def clusters_of(serving: str, *, dead_owner: bool) -> tuple[str, ...]:
-    """Return the ids of the clusters beside `serving`, so that the right one owns the app."""
-    # Their places among the sorted ids decide; before and behind `bench` are enough of them.
-    for first, second in itertools.permutations("acd", 2):
-        others = (f"{first}-entry", *((f"{second}-dead",) if dead_owner else ()))
-        if owner(APP, (serving, *others)) == (others[-1] if dead_owner else serving):
-            return others
+def clusters_of(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...]:
+    """Return the other ids of `count` clusters. `serving` owns the app, or else the last one."""
+    # The places among the sorted ids decide.
+    for before in range(count):
+        others = [f"{'a' if number < before else 'z'}-{number}" for number in range(count - 1)]
+        found = owner(APP, (serving, *others))
+        if (found != serving) == dead_owner:
+            return tuple(sorted(others, key=lambda one: one == found))
     raise ValueError(f"{serving} stands before or behind all others")
 
 

@@ -1,15 +1,27 @@
 """The results as Markdown tables and as the JSON of contract 12.7.
 
-Pure. Owns the layout, and the ratios: against the best variant of nginx in that case, and
-against Caddy.
+Pure. Owns the layout, and the ratios: against the best variant of each other proxy in that case.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 
-from tests.bench.cases import APP, CASES, CROWDS, DIRECT, IDLE, IDLE_WHAT, RULED, TUNNEL
+from smartgw_hosts.ownership.formula import owner
+from tests.bench.cases import (
+    APP,
+    CASES,
+    CROWDS,
+    DIRECT,
+    IDLE,
+    IDLE_WHAT,
+    MOST_CLUSTERS,
+    RULED,
+    TUNNEL,
+)
 from tests.bench.stats import Row
 
+OTHERS = {"nginx": "nginx", "haproxy": "HAProxy", "envoy": "Envoy", "caddy": "Caddy"}
 _FORWARDING = ("smartgw_forward", "smartgw_dead-owner")
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 WHAT = {
@@ -40,6 +52,14 @@ def best(rows: Sequence[Row], case: str, proxy: str) -> float | None:
     return min((value for value in found if value is not None), default=None)
 
 
+def compared(rows: Sequence[Row], case: str, proxy: str) -> float | None:
+    """The figure that a proxy is compared by: ours as it comes, of the others the best."""
+    if proxy in OTHERS:
+        return best(rows, case, proxy)
+    row = _row(rows, case, proxy)
+    return None if row is None else figure(row)
+
+
 def ratio(value: float | None, base: float | None) -> str:
     """`1.52`, or nothing where one of the two was not measured."""
     return f"{value / base:.2f}" if value is not None and base else ""
@@ -56,12 +76,35 @@ def overview(rows: Sequence[Row]) -> str:
     proxies = tuple(dict.fromkeys(map(family, rows)))
     lines = []
     for case in dict.fromkeys(row.case for row in rows):
-        ours = (row for row in rows if (row.case, row.proxy) == (case, "smartgw"))
-        own = next(map(figure, ours), None)
-        values = [own if proxy == "smartgw" else best(rows, case, proxy) for proxy in proxies]
-        ratios = [ratio(own, best(rows, case, proxy)) for proxy in ("nginx", "haproxy", "caddy")]
-        lines.append([case, *(_number(value) for value in values), *ratios])
-    return table(["case", *proxies, "x nginx", "x HAProxy", "x Caddy"], lines)
+        own = compared(rows, case, "smartgw")
+        values = [_number(compared(rows, case, proxy)) for proxy in proxies]
+        lines.append([case, *values, *(ratio(own, best(rows, case, proxy)) for proxy in OTHERS)])
+    return table(["case", *proxies, *(f"x {name}" for name in OTHERS.values())], lines)
+
+
+def clusters(rows: Sequence[Row]) -> str:
+    """Simulate 1 to 32 clusters, from what a local request and a forward cost; empty without.
+
+    10,000 apps get equal traffic, which enters at any cluster alike. The busiest cluster sets the
+    limit. Each end of a forward pays half of it.
+    """
+    local = compared(rows, DIRECT, "smartgw")
+    forward = compared(rows, DIRECT, f"smartgw_forward-{MOST_CLUSTERS}")
+    if local is None or forward is None:
+        return ""
+    apps = [f"app-{number}" for number in range(10_000)]
+    lines = []
+    for count in (1, 2, 3, 8, 16, MOST_CLUSTERS):
+        ids = [f"cluster-{number}" for number in range(count)]
+        owned = max(Counter(owner(app, ids) for app in apps).values()) / len(apps)
+        enters = 1 / count
+        forwarded = enters * (1 - owned) + (1 - enters) * owned
+        busiest = enters * owned * local + forwarded * forward / 2
+        mean = enters * local + (1 - enters) * forward
+        lines.append(
+            [str(count), f"{100 - 100 * enters:.0f} %", _number(mean), ratio(local, busiest)]
+        )
+    return table(["clusters", "forwarded", "CPU µs a request", "rate, x one cluster"], lines)
 
 
 def forwards(rows: Sequence[Row]) -> str:
@@ -177,6 +220,8 @@ def document(
         ]
     if told := forwards(rows):
         parts += ["Forwards to another cluster, both gateways together:", told]
+    if told := clusters(rows):
+        parts += ["More clusters, simulated from these figures, if requests enter anywhere:", told]
     if told := tunnel(rows):
         parts.append(told)
     if told := rules(rows):

@@ -1,0 +1,38 @@
+"""The figures of each release, in one table: docs/performance-history.md.
+
+Pure. The table has ratios to nginx, because releases are measured on different machines.
+"""
+
+from collections.abc import Sequence
+
+from tests.bench import report
+from tests.bench.stats import Row
+
+
+def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
+    """Return the page with a column for `release`, which replaces an earlier one of that name.
+
+    Raises ValueError for a page without markers.
+    """
+    columns = _columns(page)
+    columns[release] = {
+        row.case: times
+        for row in rows
+        if row.proxy == "smartgw"
+        and (times := report.ratio(report.figure(row), report.best(rows, row.case, "nginx")))
+    }
+    cases = dict.fromkeys(case for column in columns.values() for case in column)
+    lines = [[case, *(column.get(case, "") for column in columns.values())] for case in cases]
+    return report.replaced(page, report.table(["case", *columns], lines) + "\n")
+
+
+def _columns(page: str) -> dict[str, dict[str, str]]:
+    heads, _rule, *lines = (
+        [cell.strip() for cell in line[1:-1].split("|")]
+        for line in page.splitlines()
+        if line.startswith("|")
+    )
+    return {
+        release: {line[0]: line[place] for line in lines}
+        for place, release in enumerate(heads[1:], 1)
+    }
