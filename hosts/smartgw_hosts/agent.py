@@ -190,7 +190,8 @@ class HostAgent:
         self._send(MessageKind.LEAVE)
         await self.guard.stop()
         try:
-            await asyncio.wait_for(self.bus.stop(), LEAVE_TIMEOUT)  # first sends what was published
+            async with asyncio.timeout(LEAVE_TIMEOUT):
+                await self.bus.stop()  # first sends what was published
         except Exception as fault:
             _log.warning("the bus did not close cleanly: %r", fault)
 

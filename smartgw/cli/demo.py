@@ -427,7 +427,6 @@ def _folder(folder: Path) -> Iterator[None]:
 def _watch(running: Running, signals: Signals, folder: Path) -> None:
     """Wait for a signal. Report each process that ends, and restart them only on request."""
     told: set[Child] = set()
-    signals.revive = False
     while not signals.count:
         if signals.revive:
             signals.revive = False

@@ -287,7 +287,7 @@ def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path)
             assert used != str(wanted)
             assert demo.lines[0] == f"{wanted} is taken: using {used}\n"
             os.kill(facts["clusters"][0]["pids"]["nats"], signal.SIGKILL)
-            time.sleep(0.5)
+            wait_until(lambda: "east-nats" in demo.process.errors)
             demo.process.send_signal(signal.SIGINT)
             _, errors = demo.process.communicate(timeout=PATIENCE)
     assert "east-nats was ended by SIGKILL; the end of" in errors

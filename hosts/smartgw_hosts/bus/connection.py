@@ -232,7 +232,8 @@ class BusConnection(Client):
         self._pongs.append(answered)
         began = time.monotonic()
         self._writer().write(b"PING\r\n")
-        await asyncio.wait_for(answered, timeout)
+        async with asyncio.timeout(timeout):
+            await answered
         return time.monotonic() - began
 
     def discard(self) -> None:

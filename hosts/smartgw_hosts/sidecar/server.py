@@ -1,7 +1,6 @@
 """The sidecar: makes an app in any language a host (contract 12.4)."""
 
 import asyncio
-import contextlib
 import logging
 import resource
 import socket
@@ -16,7 +15,7 @@ from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.sidecar.slots import ConnectionSlots
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.write_guard import WriteGuard
 
 CONNECTIONS: Final = 4096
@@ -113,8 +112,7 @@ class Sidecar:
             self.pool.on_change = self._on_app
             self._loops.append(asyncio.create_task(self.pool.watch(), name="sidecar-app"))
             # So that the first announcement is right already.
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.pool.seen.wait(), FIRST_LOOK)
+            await wait_at_most(self.pool.seen, FIRST_LOOK)
 
     async def stop(self, grace: float = GRACE) -> None:
         """Stop accepting, finish requests for `grace` seconds, and abort the rest."""
@@ -130,8 +128,7 @@ class Sidecar:
                         if connection.idle:
                             connection.transport.close()
                     self._empty.clear()
-                    with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._empty.wait(), 0.1)
+                    await wait_at_most(self._empty, 0.1)
         except TimeoutError:
             pass
         if self._places:

@@ -32,6 +32,7 @@ from smartgw_hosts.http.heads import (
 )
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.sidecar.replies import ANSWER_FIELD
+from smartgw_hosts.tasks import wait_at_most
 
 CONNECT_TIMEOUT: Final = 5.0
 """Seconds for a TCP connection to the app, which is near."""
@@ -456,8 +457,7 @@ class AppPool:
                 self.seen.set()
             self._gone.clear()
             if self.up:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._gone.wait(), LOOK)
+                await wait_at_most(self._gone, LOOK)
             await asyncio.sleep(LOOK_AWAY)
 
     async def _try(self) -> None:

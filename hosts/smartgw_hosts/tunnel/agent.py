@@ -21,7 +21,7 @@ from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.sidecar.deployments import DeploymentPool
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps
@@ -161,8 +161,7 @@ class TunnelAgent:
         if self.guard is not None:
             self.guard.start()
         # So that the first opening is right already.
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._app.seen.wait(), FIRST_LOOK)
+        await wait_at_most(self._app.seen, FIRST_LOOK)
         self._tasks.append(asyncio.create_task(self._keep(), name="smartgw-host-tunnels"))
         return self
 
@@ -205,8 +204,7 @@ class TunnelAgent:
                 dial = asyncio.create_task(self._dial(target), name="smartgw-host-dial")
                 self._dials.add(dial)
                 dial.add_done_callback(self._dials.discard)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), self._plan.pause(time.monotonic()))
+            await wait_at_most(self._wake, self._plan.pause(time.monotonic()))
 
     async def _dial(self, target: str | None) -> None:
         """Dial the URL of a place, or the next of the given ones."""
