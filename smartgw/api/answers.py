@@ -16,6 +16,7 @@ from aiohttp import web
 
 from smartgw.api.models import MAX_FAULTS
 from smartgw.callers.tokens import Caller
+from smartgw.state.durable import ChangeRefused
 from smartgw.transport.headers import is_request_id
 
 _log = logging.getLogger(__name__)
@@ -177,6 +178,8 @@ async def or_error(
         return await answering
     except ApiError as error:
         return error.response(request_id)
+    except ChangeRefused as refused:
+        return ApiError(409, refused.reason, str(refused), more=refused.more).response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
         message = f"{path} is for {allowed}"

@@ -99,11 +99,15 @@ def domain_of(changed: str) -> str | None:
 
 
 class _Draft:
-    """The next Snapshot while it is built. `pending` holds the labels that are still undecided."""
+    """The next Snapshot while it is built. `pending` holds the labels that are still undecided.
 
-    __slots__ = ("apps", "hostnames", "internal", "labels", "pending", "tenants")
+    `former` has the apps that it changes, as they are in the present Snapshot.
+    """
+
+    __slots__ = ("apps", "former", "hostnames", "internal", "labels", "pending", "tenants")
 
     def __init__(self, snapshot: Snapshot) -> None:
+        self.former: dict[str, AppUpdate | None] = {}
         self.pending: set[bytes] = set()
         self.labels = snapshot.labels.edit()
         self.hostnames = snapshot.hostnames.edit()
@@ -248,6 +252,7 @@ class RoutingTable:
 
     def _register(self, draft: _Draft, app_id: str, update: AppUpdate | None) -> None:
         before = self._registered.get(app_id)
+        draft.former.setdefault(app_id, before)
         if update is None:
             self._registered.pop(app_id, None)
         else:
@@ -343,13 +348,18 @@ class RoutingTable:
 
     def _unregistered(self, app_id: str) -> bool:
         """Return whether an app is served without being registered."""
-        if not self._announced or app_id in self._registered:
-            return False
-        return app_id in self._hosts_of or app_id in self._declared
+        return app_id not in self._registered and self._is_announced(app_id)
+
+    def _is_announced(self, app_id: str) -> bool:
+        return self._announced and (app_id in self._hosts_of or app_id in self._declared)
 
     def _rebuild(self, draft: _Draft, app_id: str) -> None:
         registered = self._registered.get(app_id)
-        if registered is None and not self._unregistered(app_id):
+        coming = self._draft
+        if coming is not None and coming is not draft:
+            # A change of its hosts must not publish a part of the coming change (16.2).
+            registered = coming.former.get(app_id, registered)
+        if registered is None and not self._is_announced(app_id):
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)
             return

@@ -4,7 +4,7 @@ Each write of the store creates the next `Desired`, at a cost that depends on th
 apps claim a name, the record with the lower revision gets it, so all gateways agree (contract 3.3).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, TypeVar
@@ -23,6 +23,7 @@ from smartgw.state.records import (
     app_key,
     app_of_key,
     decode,
+    encode,
     names_in,
 )
 from smartgw.state.rule_records import (
@@ -38,6 +39,8 @@ from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
 R = TypeVar("R", bound=Record)
+StateChange = Mapping[str, Record | None]
+"""Records that are written as one, by key. None deletes a record (contract 16.2)."""
 
 _DIGEST_BYTES: Final = 16
 _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
@@ -52,12 +55,14 @@ class KeyValueEntry:
 
     `revision` increases with each write of the bucket. `time` is the time of the write in Unix
     seconds. Together they identify a write, even if the bucket is created again.
+    `commit` is the last revision of the batch that the write belongs to, 0 without one.
     """
 
     key: str
     value: bytes | None
     revision: int
     time: float
+    commit: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +102,7 @@ class StateDifference:
         zones: origins of the changed zones.
         domains: keys of changed claims, and of gateways that check domains.
         keys: ids of changed API keys.
+        written: the keys that each change wrote, by its last revision. 0: the change is unknown.
     """
 
     apps: frozenset[str] = frozenset()
@@ -104,6 +110,7 @@ class StateDifference:
     zones: frozenset[bytes] = frozenset()
     domains: frozenset[str] = frozenset()
     keys: frozenset[str] = frozenset()
+    written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
 
     def __bool__(self) -> bool:
         return bool(self.apps or self.enrolments or self.zones or self.domains or self.keys)
@@ -123,6 +130,7 @@ class Desired:
         unreadable: keys of the `Skipped` records.
         newer: the number of apps that a newer version wrote, whose names are unknown.
         contested: the number of names that several apps claim.
+        lift: see `generation`.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -133,6 +141,31 @@ class Desired:
     unreadable: frozenset[str] = frozenset()
     newer: int = 0
     contested: int = 0
+    lift: int = field(default=0, kw_only=True)
+
+    @property
+    def generation(self) -> int:
+        """The number of the last change. A restored backup lowers the revision, but not this."""
+        return self.revision + self.lift
+
+    def after(self, change: StateChange) -> "tuple[Desired, StateDifference]":
+        """Return the state with a change, and its difference. The generation stays the same."""
+        draft, revision = Draft(self), self.revision + 1
+        for key, record in change.items():
+            draft.keep(key, None if record is None else unstored(key, record, revision))
+        return draft.done(self.revision, self.bucket)
+
+    def record(self, key: str) -> Record | None:
+        """Return the readable record under a key, or None."""
+        return _record(self.records.get(key))
+
+    def differing(self, change: StateChange) -> dict[str, Record | None]:
+        """Return a change without the records that are already as it wants them."""
+        return {
+            key: record
+            for key, record in change.items()
+            if (key in self.records if record is None else self.record(key) != record)
+        }
 
     @property
     def digest(self) -> str:
@@ -313,7 +346,8 @@ class Draft:
         self._zones: set[bytes] = set()
         self._domains: set[str] = set()
         self._keys: set[str] = set()
-        self.revision = base.revision
+        self._written: dict[int, list[str]] = {}
+        self.revision, self.lift = base.revision, base.lift
 
     def take(
         self, entry: KeyValueEntry, sweep: FullSync | None = None, *, swept: bool = False
@@ -339,17 +373,20 @@ class Draft:
                 sweep.rewound = True
             return False
         self._put(key, old, None if entry.value is None else _read(entry))
+        replacing = sweep is not None and sweep.replace
+        self._written.setdefault(0 if replacing else entry.commit or revision, []).append(key)
         return True
 
-    def keep(self, key: str, stored: Stored | Skipped) -> None:
-        """Add a record that is already decoded."""
+    def keep(self, key: str, stored: Stored | Skipped | None) -> None:
+        """Add a record that is already decoded. None removes it."""
+        self._written.setdefault(0, []).append(key)
         self._put(key, self._records.get(key), stored)
 
     def forget(self, key: str, sweep: FullSync) -> None:
         """Remove a record that the full read did not find, unless it was written since."""
         old = self._records.get(key)
         if old is not None and sweep.missed(key, old):
-            self._put(key, old, None)
+            self.keep(key, None)
 
     @property
     def replaced(self) -> list[object]:
@@ -370,10 +407,12 @@ class Draft:
             frozenset(self._unreadable),
             self._newer,
             self._contested,
+            lift=self.lift,
         )
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
+            written=self._written,
         )
 
     # ---- what was read already ----
@@ -467,6 +506,11 @@ def _read(entry: KeyValueEntry) -> Stored | Skipped:
     except Unreadable as error:
         return Skipped(entry.value, str(error), error.newer, entry.revision, entry.time, mark)
     return Stored(record, entry.revision, entry.time, mark)
+
+
+def unstored(key: str, record: Record, revision: int) -> Stored:
+    """Return a record as if it was written at a revision."""
+    return Stored(record, revision, 0.0, mark_of(key, revision, encode(record)))
 
 
 def mark_of(key: str, revision: int, value: bytes) -> int:

@@ -3,10 +3,87 @@
 `store.py` implements it.
 """
 
-from typing import Protocol
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final, Protocol
 
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.records import Record
+
+MAX_CHANGE: Final = 1_000
+"""Records that NATS stores as one."""
+
+ChangePlan = Callable[[Desired], StateChange]
+ChangeCheck = Callable[[Desired, StateChange], None]
+"""Gets the state and a change of it. Raises ChangeRefused to prevent the change."""
+
+
+@dataclass(slots=True)
+class Authorship:
+    """A call of the API that writes. The bucket keeps this with each of its changes.
+
+    Attributes:
+        gateway: where it was made, as `cluster/gateway`.
+        generation: that of its last change so far, 0 before any.
+        ended: the call is over. Tasks that it has started write in nobody's name.
+    """
+
+    author: str
+    request_id: str
+    gateway: str
+    note: str = ""
+    generation: int = 0
+    ended: bool = False
+
+
+AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)
+
+
+def authorship() -> Authorship | None:
+    """Return the call of the API that is being answered, or None in the background."""
+    found = AUTHORSHIP.get()
+    return None if found is None or found.ended else found
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """A stored change. `change` has only the records that were otherwise `before`."""
+
+    generation: int
+    before: Desired
+    change: StateChange
+
+
+@dataclass(frozen=True, slots=True)
+class PastWrite:
+    """A write in the history of the bucket.
+
+    Attributes:
+        value: None for a deletion.
+        time: Unix seconds.
+        replaces: the revision of the record before, 0 without one. None: the writer did not tell.
+        place: its number within its change, from 1.
+        last: it completes its change. Only such a write tells `by` whom that is.
+    """
+
+    key: str
+    value: bytes | None
+    revision: int
+    time: float
+    replaces: int | None
+    place: int
+    last: bool
+    by: Authorship | None
+
+
+class ChangeRefused(Exception):
+    """A change is not allowed now. The response is 409, with `reason` and the members `more`."""
+
+    def __init__(self, reason: str, message: str, more: Mapping[str, object] | None = None) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.more = more or {}
 
 
 class StateUnavailable(Exception):
@@ -49,7 +126,12 @@ class NameTaken(Exception):
 
 
 class DurableState(Protocol):
-    """The shared state: reads from memory, writes to the store."""
+    """The shared state: reads from memory, writes to the store.
+
+    Each write, deletion and commit must pass the `checks`, so each may raise ChangeRefused.
+    """
+
+    checks: list[ChangeCheck]
 
     @property
     def desired(self) -> Desired:
@@ -85,5 +167,20 @@ class DurableState(Protocol):
         """Delete a record. Return the old one, or None.
 
         `expect` is as in `write`. Raises Conflict, StateUnavailable.
+        """
+        ...
+
+    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+        """Store up to `MAX_CHANGE` records as one, and return once this gateway has them.
+
+        `plan` returns the change for a state, or raises an error. It is called again if others
+        write first. A `dry_run` makes all checks and stores nothing. Raises the errors of `write`.
+        """
+        ...
+
+    async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
+        """Return the write with a revision, or the first write of `key` from there on.
+
+        Return None if the bucket does not have it any more. Raises StateUnavailable.
         """
         ...

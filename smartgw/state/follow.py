@@ -1,7 +1,7 @@
 """Follows the JetStream bucket: each write, and regularly the whole.
 
 A consumer delivers every write. The whole bucket is read after a lost message, after the bucket was
-replaced, and every `reconcile` seconds.
+replaced, and every `reconcile` seconds. The writes of a batch are passed on together.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from smartgw.state import jetstream
@@ -37,6 +38,8 @@ ANSWER_TIMEOUT: Final = 2.0
 """Seconds for an answer about bucket or consumers: while NATS servers elect a leader none comes,
 and asking again is what helps."""
 RETRY: Final = (0.1, 2.0)
+TORN: Final = 60.0
+"""Seconds after which the missing end of a batch will not come: somebody has purged it."""
 SOON: Final = 30.0
 """Within this the whole is read after the bus was away, by each gateway at a moment of its own."""
 
@@ -56,7 +59,8 @@ class BucketConsumer:
 
     Attributes:
         pause: minimum seconds between two requests.
-        seen: the last delivered revision.
+        seen: the last revision of the last complete change.
+        held: the writes of a batch whose end has not arrived.
         count: the number of delivered messages.
         pending: the number of messages that are still to come.
     """
@@ -67,6 +71,7 @@ class BucketConsumer:
         self.pause = 0.0
         self.seen = seen
         self.count = self.pending = 0
+        self.held: list[KeyValueEntry] = []
         self.moved = asyncio.Event()
         self.heard_at = time.monotonic()
         self._bus, self._bucket, self._inbox = bus, bucket, inbox
@@ -88,6 +93,7 @@ class BucketConsumer:
         if code == jetstream.ALIVE:
             if (last := jetstream.number(jetstream.LAST_COUNT, headers)) > self.count:
                 raise Gap(f"{last - self.count} messages did not arrive")
+            self.pending = 0
         elif code == jetstream.PULL_ENDED:
             self._asked -= jetstream.number(jetstream.LEFT, headers)
             self.pull()
@@ -178,8 +184,8 @@ class BucketFollower:
 
     @property
     def behind(self) -> bool:
-        """Whether more writes are about to arrive."""
-        return self._tail is not None and self._tail.pending > 0
+        """Whether the bucket may have writes that have not arrived."""
+        return self._tail is None or self._tail.pending > 0 or bool(self._tail.held)
 
     def start(self) -> None:
         """Start to follow the bucket in the background."""
@@ -213,6 +219,18 @@ class BucketFollower:
     async def last(self) -> int:
         """Return the revision of the last write. Raises BusAway, JetStreamError."""
         return (await self._info()).revision
+
+    async def allow_batches(self) -> bool:
+        """Update a bucket that takes no batches. Return whether it does now.
+
+        Raises BusAway, JetStreamError.
+        """
+        if self.bucket is not None and not self.bucket.atomic:
+            members = await self._ask(jetstream.bucket_question(self._name))
+            if not jetstream.bucket_of(members).atomic:
+                members = await self._ask(*jetstream.atomic_question(self._name, members))
+            self.bucket = replace(self.bucket, atomic=jetstream.bucket_of(members).atomic)
+        return self.bucket is not None and self.bucket.atomic
 
     # ---- one session after the other ----
 
@@ -342,6 +360,9 @@ class BucketFollower:
         except TimeoutError:
             # What was written last may be gone again, and then it never comes.
             if await self._exhausted(reader):
+                if reader.held and time.time() - reader.held[-1].time < TORN:
+                    return
+                self._release(reader)
                 reader.pending = 0
                 reader.passed(revision)
 
@@ -428,14 +449,26 @@ class BucketFollower:
             entry = jetstream.entry(
                 self._name, delivery.subject, delivery.payload, delivery.headers, where
             )
+            place, last = jetstream.batch_place(delivery.headers)
+            if reader.held and reader.held[-1].revision <= where.revision - place:
+                self._release(reader)  # the end of that batch was overwritten
             if entry is not None:
-                self._taker.take(entry, swept=reader is self._sweep)
-            reader.passed(where.revision)
+                reader.held.append(entry)
+            if last:
+                self._release(reader)
+                reader.passed(where.revision)
         except Lost as error:
             self.lose(error)
         except Exception as error:
             self.lose(Lost("internal error"))
             self._log(logging.ERROR, "entry", "state: a message could not be taken", error=error)
+
+    def _release(self, reader: BucketConsumer) -> None:
+        """Pass on the writes of one change, with nothing else running in between."""
+        held, reader.held = reader.held, []
+        for entry in held:
+            marked = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)
+            self._taker.take(marked, swept=reader is self._sweep)
 
     def _reader(self, name: str) -> BucketConsumer | None:
         for reader in (self._tail, self._sweep):

@@ -1,28 +1,33 @@
-"""The JetStream protocol of a key-value bucket (NATS ADR-8, ADR-13, ADR-37).
+"""The JetStream protocol of a key-value bucket (NATS ADR-8, ADR-13, ADR-37, ADR-50).
 
 `nats kv` can read these buckets, and the gateway can read those of `nats kv`. This module does no
 I/O.
 """
 
+import base64
 import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Final
 
 from smartgw.state.desired import KeyValueEntry
+from smartgw.state.durable import Authorship, PastWrite
 
-HISTORY: Final = 5
-"""Versions of a record that the bucket keeps, so that an operator can look at what was before."""
+HISTORY: Final = 32
+"""Versions of a record that the bucket keeps, so that changes can be rolled back."""
 MARKER_SECONDS: Final = 14 * 86_400
 """How long a deletion is remembered, where the bucket lets it be forgotten (NATS 2.11 and later);
 whoever was away for longer learns of it by reading the whole."""
 LARGEST: Final = 65_536
+DELETION: Final = {"KV-Operation": "DEL"}
 
 ALIVE: Final = 100
 PULL_ENDED: Final = 408
 
 NOT_FOUND: Final = 10_059
+NO_MESSAGE: Final = 10_037
 IN_USE: Final = 10_058
 WRONG_SEQUENCE: Final = frozenset((10_070, 10_071, 10_164))
 _DISABLED: Final = frozenset((10_039, 10_076, 10_023))
@@ -33,6 +38,10 @@ LAST_COUNT = re.compile(rb"\r\nNats-Last-Consumer: *([0-9]{1,18})\r\n", re.IGNOR
 """In a heartbeat: the number of delivered messages."""
 LEFT = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n", re.IGNORECASE)
 """At the end of a pull: how many of the requested messages will not arrive."""
+_BATCH_PLACE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
+_COMMIT = b"\r\nNats-Batch-Commit:"
+_REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
+_AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
 _SECOND = 1_000_000_000
 
 
@@ -65,6 +74,7 @@ class Bucket:
         replicas: the number of servers that store it.
         forgets: the bucket does not keep deletions.
         writes: prefix of the subjects for writes. It differs for a mirror.
+        atomic: it stores a batch as one. A mirror leaves that to its origin.
     """
 
     identity: str
@@ -72,6 +82,7 @@ class Bucket:
     replicas: int
     forgets: bool
     writes: str
+    atomic: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,8 +157,15 @@ def create_question(
         "deny_delete": True,
         "allow_direct": True,
         "allow_msg_ttl": True,
+        "allow_atomic": True,
     }
     return f"$JS.API.STREAM.CREATE.{stream(bucket)}", _json(config)
+
+
+def atomic_question(bucket: str, members: Mapping[str, Any]) -> tuple[str, bytes]:
+    """Return the request that allows batches in a bucket. `members` are its properties."""
+    config = {**members["config"], "allow_atomic": True}
+    return f"$JS.API.STREAM.UPDATE.{stream(bucket)}", _json(config)
 
 
 def direct_question(bucket: str, key: str) -> str:
@@ -165,6 +183,7 @@ def bucket_of(members: Mapping[str, Any]) -> Bucket:
             int(config["num_replicas"]),
             bool(config.get("allow_msg_ttl", False)),
             _written_at(str(config["name"]), config.get("mirror")),
+            bool(config.get("allow_atomic") or config.get("mirror")),
         )
     except (KeyError, TypeError, ValueError):
         raise JetStreamError(0, "not the description of a bucket") from None
@@ -264,20 +283,84 @@ def entry(
     return KeyValueEntry(name[len(prefix) :], value, where.revision, where.time)
 
 
+def batch_place(headers: bytes) -> tuple[int, bool]:
+    """Return the number of a write within its change, from 1, and whether it is the last."""
+    found = number(_BATCH_PLACE, headers)
+    return found or 1, not found or _COMMIT in headers
+
+
+def past_question(bucket: str, revision: int, key: str | None) -> tuple[str, bytes]:
+    """Return the request for the write with a revision, or for the next write of `key`."""
+    of_key = {} if key is None else {"next_by_subj": subject(bucket, key)}
+    return f"$JS.API.STREAM.MSG.GET.{stream(bucket)}", _json({"seq": revision, **of_key})
+
+
+def past_of(bucket: str, members: Mapping[str, Any]) -> PastWrite:
+    """Parse the response to that request. Raises JetStreamError if it is invalid."""
+    try:
+        message = members["message"]
+        headers = base64.b64decode(message.get("hdrs", ""))
+        replaces = _REPLACES.search(headers)
+        return PastWrite(
+            message["subject"].removeprefix(subject(bucket, "")),
+            None if _GONE.search(headers) else base64.b64decode(message.get("data", "")),
+            int(message["seq"]),
+            datetime.fromisoformat(message["time"]).timestamp(),
+            None if replaces is None else int(replaces[1]),
+            *batch_place(headers),
+            _author_in(headers),
+        )
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise JetStreamError(0, "not a message of a bucket") from None
+
+
+def _author_in(headers: bytes) -> Authorship | None:
+    found = _AUTHOR.search(headers)
+    try:
+        text = base64.b64decode(found[1] if found else b"").decode()
+        author, request_id, gateway, note = text.split("\0", 3)
+    except ValueError:
+        return None
+    return Authorship(author, request_id, gateway, note)
+
+
 # ---- writing ----
 
 
-def put_headers(*, of_key: int | None = None, of_bucket: int | None = None) -> bytes:
-    """Return headers that allow a write only at these last revisions."""
-    return _headers(_expected(of_key, of_bucket))
+def put_headers(
+    *fields: Mapping[str, str], of_key: int | None = None, of_bucket: int | None = None
+) -> bytes:
+    """Return headers with these fields, which allow a write only at these last revisions."""
+    merged = {name: value for some in fields for name, value in some.items()}
+    return _headers(merged | _expected(of_key, of_bucket))
 
 
-def delete_headers(bucket: Bucket, *, of_key: int) -> bytes:
-    """Return the headers of a deletion."""
-    fields = {"KV-Operation": "DEL"}
-    if bucket.forgets:
-        fields["Nats-TTL"] = f"{MARKER_SECONDS}s"
-    return _headers(fields | _expected(of_key, None))
+def delete_headers(bucket: Bucket, *fields: Mapping[str, str], of_key: int) -> bytes:
+    """Return the headers of a deletion that leaves nothing behind in the end.
+
+    It removes the earlier versions. Otherwise the last of them would return when it expires.
+    """
+    expiry = {"Nats-TTL": f"{MARKER_SECONDS}s", "Nats-Rollup": "sub"} if bucket.forgets else {}
+    return put_headers(DELETION, expiry, *fields, of_key=of_key)
+
+
+def history_fields(replaces: int, by: Authorship | None) -> dict[str, str]:
+    """Return the fields from which `past_of` reads what a write replaced, and who made it."""
+    fields = {"Smartgw-Replaces": str(replaces)}
+    if by is not None:
+        told = (by.author, by.request_id, by.gateway, by.note)
+        text = "\0".join(part[:256].replace("\0", " ") for part in told)
+        # In base64, no text of a caller can look like a field to the server.
+        fields["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
+    return fields
+
+
+def batch_fields(batch: str, place: int, size: int) -> dict[str, str]:
+    """Return the fields of a write in a batch of `size`. `place` counts from 1."""
+    if size == 1:
+        return {}
+    fields = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(place)}
+    return fields | {"Nats-Batch-Commit": "1"} if place == size else fields
 
 
 def _expected(of_key: int | None, of_bucket: int | None) -> dict[str, str]:

@@ -290,6 +290,16 @@ def key_of(record: Record) -> str:
             return key_key(record.key_id)
 
 
+def kind_of(key: str) -> str:
+    """Return the kind of the record under a key. It may be no `RecordKind`."""
+    return key.partition(".")[0]
+
+
+def form_of(record: Record) -> int:
+    """Return the version of the form that a gateway must know to read a record."""
+    return WITH_TERMS if isinstance(record, App) and record.terms is not None else 1
+
+
 def app_key(app_id: str) -> str:
     """Return the key of an app: its id in hex, because NATS subjects allow few characters.
 
@@ -354,7 +364,7 @@ def subject_of(key: str) -> str:
 def encode(record: Record) -> bytes:
     """Return the stored form of a record. Equal records have equal bytes."""
     members: dict[str, Any]
-    version = 1
+    version = form_of(record)
     match record:
         case App():
             members = {
@@ -376,7 +386,6 @@ def encode(record: Record) -> bytes:
             if record.tenant is not None:
                 members["tenant"] = record.tenant
             if record.terms is not None:
-                version = WITH_TERMS
                 members |= write_terms(record.terms)
         case Enrolment():
             members = {
@@ -420,7 +429,7 @@ def decode(key: str, value: bytes) -> Record:
         raise Unreadable("v: must be the version of the form, 1 or more")
     if version > VERSION:
         raise Unreadable(f"version {version}, this one reads up to {VERSION}", newer=True)
-    kind = key.partition(".")[0]
+    kind = kind_of(key)
     read = _READERS.get(kind)
     if read is None:
         raise Unreadable(f"kind {kind[:40]!a} is not known")
@@ -541,3 +550,5 @@ _READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
     RecordKind.TOKENS: token_of,
     RecordKind.KEYS: key_of_members,
 }
+FORMS: Final[Mapping[str, int]] = {**dict.fromkeys(_READERS, 1), RecordKind.APPS: WITH_TERMS}
+"""For each kind that this gateway reads, the highest version of its form."""

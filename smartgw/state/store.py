@@ -1,25 +1,45 @@
 """Reads the shared state from memory, and writes it to the JetStream bucket (7.5).
 
 Claiming a name is a compare-and-swap on the bucket's last revision. So two gateways never assign
-the same name, and no separate claim record is needed.
+the same name, and no separate claim record is needed. Many records are one atomic batch (16.2).
 """
 
 import asyncio
 import heapq
 import random
+import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.routing.reserved import Reserved
 from smartgw.state import jetstream
-from smartgw.state.desired import Desired, Skipped, Stored, app_of_claim, claims_of, mark_of
-from smartgw.state.durable import Conflict, NameTaken, StateUnavailable
+from smartgw.state.desired import (
+    Desired,
+    Skipped,
+    StateChange,
+    Stored,
+    app_of_claim,
+    claims_of,
+    mark_of,
+)
+from smartgw.state.durable import (
+    MAX_CHANGE,
+    ChangeCheck,
+    ChangePlan,
+    ChangeRefused,
+    Committed,
+    Conflict,
+    NameTaken,
+    PastWrite,
+    StateUnavailable,
+    authorship,
+)
 from smartgw.state.follow import BucketFollower, Lost
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.records import App, Record, encode, key_of, subject_of
+from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
 from smartgw.state.view import OnChange, StateCache
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
@@ -36,6 +56,14 @@ SHOWN_RECORDS: Final = 3
 """Records that a line about them names."""
 SHOWN: Final = 20
 """Looks for a write whose answer was lost, within another `ANSWER_TIMEOUT`."""
+_UNCONFIRMED: Final = 512 << 10
+"""Bytes of a batch that are sent before an answer is awaited. The bus buffers 1 MiB."""
+_WITH_HISTORY: Final = frozenset(
+    (RecordKind.APPS, RecordKind.RULES, RecordKind.RULE_PARTS, RecordKind.ENROLMENTS)
+)
+"""Kinds whose earlier versions outlive a deletion, so that it can be rolled back."""
+_PARTS: Final = frozenset((RecordKind.RULE_PARTS, RecordKind.ZONE_PARTS))
+"""Kinds that change nothing until their head is written."""
 
 T = TypeVar("T")
 
@@ -74,6 +102,8 @@ class Store:
         on_absent: Callable[[], None] | None = None,
     ) -> None:
         self.reserved = reserved
+        self.checks: list[ChangeCheck] = []
+        self._bus = bus
         self._name, self._replicas = bucket, replicas
         self._requests = BusRequests(bus, f"{inbox}.r")
         self._read = asyncio.Event()
@@ -114,6 +144,10 @@ class Store:
         if not connected:
             self._requests.lost()
             self._follower.disconnected()
+
+    def lift(self, lift: int) -> None:
+        """See `StateCache.lift`."""
+        self._view.lift(lift)
 
     # ---- what others read ----
 
@@ -193,6 +227,22 @@ class Store:
         """See `durable.DurableState`."""
         return await self._counted(key, lambda way: self._delete(key, expect, way))
 
+    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+        """See `durable.DurableState`."""
+        return await self._counted("", lambda way: self._commit(plan, way, dry_run))
+
+    async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
+        """See `durable.DurableState`."""
+        subject, question = jetstream.past_question(self._name, revision, key)
+        try:
+            async with self._sending:
+                delivery = await self._requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
+            return jetstream.past_of(self._name, jetstream.answer(delivery.payload))
+        except (BusAway, JetStreamError) as error:
+            if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:
+                return None
+            raise StateUnavailable(self.fault or f"{subject}: {error}") from None
+
     async def _counted(self, key: str, change: Callable[[_Way], Awaitable[T]]) -> T:
         way = _Way()
         # Many at once would each have to try again after every write of another.
@@ -223,7 +273,8 @@ class Store:
                 try:
                     found = self._found(key, expect)
                     names = self._claims(record, found)
-                except (Conflict, NameTaken):
+                    self._check(self._view.current() or self.desired, {key: record})
+                except (Conflict, NameTaken, ChangeRefused):
                     if fresh:
                         raise
                     # Not for what another gateway has undone already.
@@ -240,18 +291,20 @@ class Store:
                     claiming = True
                     continue  # what was true before we waited need not be now
                 base = deleted if found is None else found.revision
+                history = _history(key, found)
                 # Where nobody has written since we looked, nobody has claimed one of the names.
                 headers = (
-                    jetstream.put_headers(of_bucket=self._follower.seen)
+                    jetstream.put_headers(history, of_bucket=self._follower.seen)
                     if names
-                    else jetstream.put_headers(of_key=base)
+                    else jetstream.put_headers(history, of_key=base)
                 )
                 try:
-                    revision = await self._send(key, value, headers, record, way)
+                    revision = await self._send(key, value, headers, {key: record}, way)
                 except JetStreamError as refused:
                     # The last write of a key that is not there deleted it.
                     deleted = await self._catch_up(refused) or deleted
                 else:
+                    self._credit(key, revision)
                     found = self._view.at(key)
                     if isinstance(found, Stored) and found.revision == revision:
                         return found
@@ -269,18 +322,118 @@ class Store:
             bucket = self._follower.bucket
             if found is None or bucket is None:
                 return None
-            headers = jetstream.delete_headers(bucket, of_key=found.revision)
+            self._check(self._view.current() or self.desired, {key: None})
+            history = _history(key, found)
+            headers = (
+                jetstream.put_headers(jetstream.DELETION, history, of_key=found.revision)
+                if kind_of(key) in _WITH_HISTORY
+                else jetstream.delete_headers(bucket, history, of_key=found.revision)
+            )
             try:
-                await self._send(key, b"", headers, None, way)
+                self._credit(key, await self._send(key, b"", headers, {key: None}, way))
             except JetStreamError as refused:
                 await self._catch_up(refused)
             else:
                 return found if isinstance(found, Stored) else None
 
-    async def _send(
-        self, key: str, value: bytes, headers: bytes, record: Record | None, way: _Way
+    async def _commit(self, plan: ChangePlan, way: _Way, dry_run: bool) -> Committed:
+        while True:
+            await self._look()
+            self._followed()
+            desired, seen = self._view.current(), self._follower.seen
+            if desired is None:
+                await asyncio.sleep(UNDER_WAY)
+                continue
+            change = desired.differing(plan(desired))
+            alone = self._check_whole(desired, change)
+            if dry_run or not change:
+                return Committed(desired.generation, desired, change)
+            if len(change) > 1:
+                await self._allow_batches()
+            try:
+                revision = await self._send_batch(desired, change, seen if alone else None, way)
+            except JetStreamError as refused:
+                await self._catch_up(refused)
+            else:
+                self._credit("", revision)
+                return Committed(revision + desired.lift, desired, change)
+
+    def _check_whole(self, desired: Desired, change: StateChange) -> bool:
+        """Check a change. Return whether any other write could make it wrong.
+
+        That is so if it adds or deletes a record, or claims a name.
+        """
+        if len(change) > MAX_CHANGE:
+            message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
+            raise ChangeRefused("too_many_records", message)
+        alone = False
+        claimed: dict[str, str] = {}
+        for key, record in change.items():
+            found = self._found(key, None)
+            alone |= record is None or self._claims(record, found, change) or found is None
+            for name in claims_of(record):
+                if claimed.setdefault(name, key) != key:
+                    raise NameTaken(name, app_of_claim(claimed[name]))
+        self._check(desired, change)
+        return alone
+
+    def _check(self, desired: Desired, change: StateChange) -> None:
+        if differing := desired.differing(change):
+            for check in self.checks:
+                check(desired, differing)
+
+    async def _allow_batches(self) -> None:
+        try:
+            if await self._follower.allow_batches():
+                return
+            why = "that needs nats-server 2.12 or later"
+        except (BusAway, JetStreamError) as error:
+            why = f"set allow_atomic on the stream KV_{self._name}; the gateway cannot ({error})"
+        raise StateUnavailable(f"the bucket does not store many records as one: {why}")
+
+    async def _send_batch(
+        self, before: Desired, change: StateChange, seen: int | None, way: _Way
     ) -> int:
-        """Write, and return the revision once it is in force here."""
+        """Write a batch, and return its last revision once it is in force here.
+
+        It needs the bucket at revision `seen`, or with None only its own records as `before`.
+        """
+        bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
+        assert bucket is not None, "it is followed"
+        for place, (key, record) in enumerate(change.items(), 1):
+            found, last = before.records.get(key), place == len(change)
+            replaces = 0 if found is None else found.revision
+            value = b"" if record is None else encode(record)
+            headers = jetstream.put_headers(
+                jetstream.DELETION if record is None else {},
+                jetstream.history_fields(replaces, authorship() if last else None),
+                jetstream.batch_fields(batch, place, len(change)),
+                of_key=replaces if seen is None else None,
+                of_bucket=seen if place == 1 else None,
+            )
+            if last:
+                break
+            subject = f"{bucket.writes}{key}"
+            unconfirmed += len(subject) + len(headers) + len(value)
+            if place == 1 or unconfirmed > _UNCONFIRMED:
+                unconfirmed = 0
+                delivery = await self._requests.ask(subject, value, headers=headers)
+                if delivery.payload:  # empty while all is well
+                    jetstream.answer(delivery.payload)
+                    raise StateUnavailable("batches need nats-server 2.12 or later")
+            elif not self._bus.publish(subject, value, headers=headers):
+                raise BusAway("no connection to the bus")
+        return await self._send(key, value, headers, change, way)
+
+    def _credit(self, key: str, revision: int) -> None:
+        """Tell the call that has written which generation it made."""
+        if (by := authorship()) is not None and kind_of(key) not in _PARTS:
+            by.generation = revision + self.desired.lift
+
+    async def _send(
+        self, key: str, value: bytes, headers: bytes, change: StateChange, way: _Way
+    ) -> int:
+        """Write the last record of a change, and return the revision once it is in force here."""
         before, bucket = self._view.at(key), self._follower.bucket
         assert bucket is not None, "it is followed"
         try:
@@ -291,7 +444,7 @@ class Store:
                 )
         except AnswerLost as lost:
             # Stored or not: that may show yet.
-            revision = await self._shown(key, record, 0 if before is None else before.revision)
+            revision = await self._shown(key, change, 0 if before is None else before.revision)
             if revision is None:
                 raise StateUnavailable(str(lost), sent=True) from None
             return revision
@@ -310,13 +463,15 @@ class Store:
         await self._view.in_force(revision, ANSWER_TIMEOUT)
         return revision
 
-    async def _shown(self, key: str, record: Record | None, base: int) -> int | None:
+    async def _shown(self, key: str, change: StateChange, base: int) -> int | None:
         for _ in range(SHOWN):
             await asyncio.sleep(ANSWER_TIMEOUT / SHOWN)
+            if self.desired.differing(change):
+                continue
             found = self.desired.records.get(key)
-            if record is None and found is None and self.live:
+            if found is None and self.live:
                 return self.desired.revision
-            if isinstance(found, Stored) and found.revision > base and found.record == record:
+            if isinstance(found, Stored) and found.revision > base:
                 return found.revision
         return None
 
@@ -338,12 +493,16 @@ class Store:
         await self._look()
         return 0
 
-    def _found(self, key: str, expect: int | None) -> Stored | Skipped | None:
-        """Return the record to replace. Raises Conflict, StateUnavailable."""
+    def _followed(self) -> None:
+        """Raise StateUnavailable unless the present records are known."""
         if self.fault:
             raise StateUnavailable(self.fault)
         if self._view.replaced:
             raise StateUnavailable("the bucket is read anew")
+
+    def _found(self, key: str, expect: int | None) -> Stored | Skipped | None:
+        """Return the record to replace. Raises Conflict, StateUnavailable."""
+        self._followed()
         found = self._view.at(key)
         revision = 0 if found is None else found.revision
         newer = isinstance(found, Skipped) and found.newer
@@ -351,8 +510,13 @@ class Store:
             raise Conflict(revision)
         return found
 
-    def _claims(self, record: Record, found: Stored | Skipped | None) -> bool:
-        """Return whether a record claims new names. Raises NameTaken, StateUnavailable."""
+    def _claims(
+        self, record: Record, found: Stored | Skipped | None, replaced: Container[str] = ()
+    ) -> bool:
+        """Return whether a record claims new names. Raises NameTaken, StateUnavailable.
+
+        The names of the records under the keys `replaced` count as free.
+        """
         claims = claims_of(record)
         if not claims:
             return False
@@ -362,7 +526,7 @@ class Store:
         key = key_of(record)
         for name in claims:
             for holder in self._view.claimants(name):
-                if holder != key:
+                if holder != key and holder not in replaced:
                     raise NameTaken(name, app_of_claim(holder))
         new = any(name not in had for name in claims)
         if new and (newer := self.desired.newer):
@@ -382,3 +546,8 @@ class Store:
                 below = (zone[1:] for zone in self.reserved.zones if name.endswith(zone))
                 base = None if name in self.reserved.hostnames else next(below, None)
                 raise NameTaken(name, None, base=base)
+
+
+def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:
+    by = None if kind_of(key) in _PARTS else authorship()
+    return jetstream.history_fields(0 if found is None else found.revision, by)

@@ -1,6 +1,7 @@
 """The shared state in force, updated by changes of the bucket.
 
-A burst of writes becomes one change, and so does a read of the whole bucket.
+A burst of writes becomes one change, and so does a read of the whole bucket. No state has a part of
+a batch (contract 16.2).
 """
 
 import asyncio
@@ -8,6 +9,7 @@ import heapq
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from smartgw import memory
@@ -26,6 +28,8 @@ GATHER: Final = 0.02
 """Seconds for which changes are collected, so that many make one new table."""
 MOST: Final = 0.5
 """Seconds after which they come into force though more of them are on their way."""
+LIFT: Final = 1_000_000
+"""After a restore, generations go on from a multiple of this, so gateways find the same one."""
 
 SLICE, PAUSE = 256, 0.001
 """Records that are looked at in one go, and seconds for others between two of these."""
@@ -58,6 +62,7 @@ class StateCache:
         self._sweep: FullSync | None = None
         self._bucket, self._revision = "", 0
         self._told = 0
+        self._partial = False
         self._since = 0.0
         self._settling = memory.Settling()
         self._flushing: asyncio.TimerHandle | None = None
@@ -68,6 +73,19 @@ class StateCache:
         """Apply a state from disk."""
         self.desired = desired
         self._bucket, self._revision = desired.bucket, desired.revision
+        self._told = desired.revision
+
+    def lift(self, lift: int) -> None:
+        """Count generations as another gateway does that has seen a restore."""
+        if lift > self.desired.lift and self.loaded:
+            self._draft = self._draft or Draft(self.desired)
+            self._draft.lift = lift
+            self._flush()
+
+    def current(self) -> Desired | None:
+        """Return the state with all writes that have arrived, or None until more of them do."""
+        self._flush()
+        return self.desired if self._draft is None else None
 
     def stop(self) -> None:
         """Apply no more changes."""
@@ -105,7 +123,7 @@ class StateCache:
     @property
     def known(self) -> tuple[str, int]:
         """Return the identity of the bucket, and the last processed revision."""
-        return self._bucket, self._revision
+        return self._bucket, self._told
 
     @property
     def holds(self) -> int:
@@ -123,6 +141,8 @@ class StateCache:
             self._draft = Draft(self.desired)
         self._revision = max(self._revision, entry.revision)
         if not swept:
+            # The bucket has dropped a write for later ones, and only they complete its change.
+            self._partial |= entry.revision > self._told + 1
             self._told = entry.revision
         gone = entry.value is None and self._draft.stored(entry.key) is None
         if not self._draft.take(entry, self._sweep, swept=swept):
@@ -153,6 +173,8 @@ class StateCache:
         if not sweep.replace:
             self.counters["healed"] += len(missed)
         self._bucket = sweep.bucket
+        # The last write may be a deletion that has expired.
+        self._told = self._revision = max(self._revision, sweep.floor)
         self._sweep = None
         self._flush()
         memory.let_go(sweep.seen)
@@ -161,9 +183,11 @@ class StateCache:
         if self.replaced:
             self._draft = None
             self._bucket, self._revision = self.desired.bucket, self.desired.revision
+            self._told = self._revision
         self._sweep = None
 
     def caught_up(self) -> None:
+        self._partial = self._partial and self.loaded
         self._flush()
         if not self.loaded:
             self.loaded = True
@@ -196,13 +220,20 @@ class StateCache:
             self._flushing = None
         if self._draft is None or self.replaced:
             return
-        draft, self._draft = self._draft, None
+        # A read of the whole may be ahead of the single writes, with a part of a batch.
+        if (self._partial or self._told < self._revision) and self._behind():
+            self._flush_in(GATHER)
+            return
+        draft, self._draft, self._partial = self._draft, None, False
         memory.let_go(draft.replaced)
-        before = self.desired.revision
+        before = self.desired
         self.desired, difference = draft.done(self._revision, self._bucket)
+        if self._revision < before.revision:
+            lift = (before.generation // LIFT + 1) * LIFT
+            self.desired = replace(self.desired, lift=max(lift, draft.lift))
         self.counters["changes"] += bool(difference)
         # Whoever waits for a revision hears of one that changed nothing, too.
-        if difference or self.desired.revision != before:
+        if difference or self.desired.generation != before.generation:
             try:
                 self._on_change(self.desired, difference)
             except Exception as error:

@@ -7,7 +7,15 @@ import asyncio
 import time
 
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, Stored
-from smartgw.state.durable import Conflict, NameTaken, StateUnavailable
+from smartgw.state.durable import (
+    ChangeCheck,
+    ChangePlan,
+    Committed,
+    Conflict,
+    NameTaken,
+    PastWrite,
+    StateUnavailable,
+)
 from smartgw.state.records import App, Record, encode, key_of
 
 
@@ -18,6 +26,7 @@ class MemoryStore:
         self.desired = Desired()
         self.age: float | None = 0.0
         self.away = False
+        self.checks: list[ChangeCheck] = []
         self.reserved = {"verify": None}
         self.writes = self.looks = 0
 
@@ -46,6 +55,17 @@ class MemoryStore:
             draft.take(KeyValueEntry(key, None, revision, time.time()))
             self.desired, _ = draft.done(revision, "b")
         return before
+
+    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+        await self.look()
+        before = self.desired
+        change = before.differing(plan(before))
+        for key, record in () if dry_run else change.items():
+            await (self.delete(key) if record is None else self.write(record))
+        return Committed(self.desired.generation, before, change)
+
+    async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
+        return None
 
     def _meet(self, key: str, expect: int | None) -> None:
         if self.away:

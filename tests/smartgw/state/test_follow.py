@@ -3,7 +3,6 @@
 import asyncio
 import json
 import random
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -15,20 +14,9 @@ from smartgw.state.records import app_key, register
 from smartgw_hosts.bus.queue import Delivery
 from tests.faults_told import told as faults_told
 from tests.jetstream_api import back_up, put_back
-from tests.servers import Nats
 from tests.stores import BUCKET, Gateways, OneGateway, fill, many, until
 
 STREAM = jetstream.stream(BUCKET)
-
-
-@pytest.fixture
-async def gateways() -> AsyncIterator[Gateways]:
-    async with Nats(jetstream=True) as server:
-        gateways = Gateways(server)
-        try:
-            yield gateways
-        finally:
-            await gateways.stop()
 
 
 def lose(gateway: OneGateway, lost: set[int]) -> None:

@@ -1,7 +1,6 @@
 """The durable state over a real nats-server with JetStream (smartgw/state/store.py)."""
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -19,16 +18,6 @@ from tests.stores import BUCKET, Gateways, fill, many, until
 
 SHOP = register(app_id="shop", hostnames=["www.shop.example"])
 KEY = Identity.from_seed(bytes(32)).public_key
-
-
-@pytest.fixture
-async def gateways() -> AsyncIterator[Gateways]:
-    async with Nats(jetstream=True) as server:
-        gateways = Gateways(server)
-        try:
-            yield gateways
-        finally:
-            await gateways.stop()
 
 
 async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> None:
