@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 
 from smartgw import readiness
+from smartgw.bundles.signed import FileFault
 from smartgw.cli import COMMANDS, _parser, main
 from smartgw.config.fields import Settings
 from smartgw.errors import ANSWERS, Reason
@@ -34,7 +35,6 @@ from smartgw.routing import clusters
 from smartgw.routing.forward_tokens import TokenFault
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw.state import last_desired, last_good, shared
-from smartgw.state.disk import FileFault
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages

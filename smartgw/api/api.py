@@ -128,7 +128,7 @@ class Api:
 
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
-        guard = AccessGuard(self._credentials, self._rates, internal=True)
+        guard = self._guard(internal=True)
         foreign = _no_foreign_page(host, lambda: self._gateway.settings.page.origins)
         made = application(self.operations(internal=True), guard, self._metering, foreign)
 
@@ -146,8 +146,13 @@ class Api:
 
         `control`: include changes of state.
         """
-        guard = AccessGuard(self._credentials, self._rates, internal=False)
+        guard = self._guard(internal=False)
         return application(self.operations(internal=False, control=control), guard, self._metering)
+
+    def _guard(self, *, internal: bool) -> AccessGuard:
+        return AccessGuard(
+            self._credentials, self._rates, lambda: self._gateway.durable, internal=internal
+        )
 
     def _families(self) -> Iterable[Family]:
         yield from self._problems.families()

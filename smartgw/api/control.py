@@ -8,8 +8,9 @@ from typing import Any
 from smartgw.api import models
 from smartgw.api.answers import ApiError, BadBody, parameter, rfc3339
 from smartgw.api.audit import Audit
-from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import Records, etag_of, updated_at
+from smartgw.api.rights import tenant_named
 from smartgw.callers.terms import OPEN, read_terms, write_terms
 from smartgw.routing.policy import write_sticky
 from smartgw.state.desired import Desired, Stored
@@ -46,6 +47,7 @@ LIST_APPS = Operation(
     Access.SERVICE,
     (ResponseSpec(200, "A page of apps.", models.Apps), _AWAY),
     query=models.AppsPage,
+    about=About.TENANTS,
 )
 READ_APP = Operation(
     "read_app",
@@ -75,6 +77,7 @@ PUT_APP = Operation(
     ),
     body=models.AppWrite,
     versioned=True,
+    about=About.TENANTS,
 )
 DELETE_APP = Operation(
     "delete_app",
@@ -236,9 +239,8 @@ class Control:
         page: models.AppsPage = call.query
         state = page.state
         return await self._apps.page(
+            call,
             "apps",
-            page.cursor,
-            page.limit,
             lambda record: state is None or (isinstance(record, App) and record.state == state),
         )
 
@@ -276,6 +278,7 @@ class Control:
             names = wanted.hostnames
             return f"/hostnames/{names.index(name)}" if name in names else "/label"
 
+        app = replace(app, tenant=tenant_named(call.service.rights, app.tenant))
         return await self._apps.put(call, app, {"app_id": app_id}, place)
 
     async def _delete_app(self, call: Call) -> Reply:
@@ -330,9 +333,8 @@ class Control:
         page: models.EnrolmentsPage = call.query
         cluster = page.cluster
         return await self._enrolments.page(
+            call,
             "enrolments",
-            page.cursor,
-            page.limit,
             lambda record: (
                 cluster is None or (isinstance(record, Enrolment) and record.cluster == cluster)
             ),
@@ -359,8 +361,7 @@ class Control:
     # ---- enrolment tokens ----
 
     async def _list_tokens(self, call: Call) -> Reply:
-        page: models.Page = call.query
-        return await self._tokens.page("tokens", page.cursor, page.limit, lambda _: True)
+        return await self._tokens.page(call, "tokens")
 
     async def _put_token(self, call: Call) -> Reply:
         cluster, token_id = _token(call)

@@ -17,7 +17,7 @@ from smartgw.api.answers import ApiError, rfc3339
 from smartgw.api.audit import Audit
 from smartgw.api.gateway import GatewayView
 from smartgw.api.metering import Metering
-from smartgw.api.operations import Access, Bound, Call, Do, Operation, Reply, ResponseSpec
+from smartgw.api.operations import About, Access, Bound, Call, Do, Operation, Reply, ResponseSpec
 from smartgw.api.records import (
     Records,
     clash,
@@ -69,6 +69,7 @@ LIST_DOMAINS = Operation(
     Access.SERVICE,
     (ResponseSpec(200, "A page of domains.", models.DomainList), _AWAY),
     query=models.DomainsPage,
+    about=About.TENANTS,
 )
 READ_DOMAIN = Operation(
     "read_domain",
@@ -164,7 +165,7 @@ class Domains:
                 and page.state in (None, record.state)
             )
 
-        return await self._records.page("domains", page.cursor, page.limit, wanted)
+        return await self._records.page(call, "domains", wanted)
 
     async def _read(self, call: Call) -> Reply:
         app_id, domain = await self._subject(call)

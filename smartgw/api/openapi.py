@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 from smartgw.api.models import Error
-from smartgw.api.operations import MAX_BODY, Access, Operation, ResponseSpec
+from smartgw.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
 
 _JSON: Final = "application/json"
 _REF: Final = "#/components/schemas/{model}"
@@ -139,6 +139,8 @@ def _operation(operation: Operation, internal: bool) -> dict[str, Any]:
         "parameters": [*_path_parameters(operation), *_query_parameters(operation)],
         "responses": {},
     }
+    if operation.concerns is not None:
+        described |= {"x-right": operation.needs.value, "x-about": operation.concerns.value}
     if operation.versioned:
         described["parameters"] += _conditions(operation.method)
     if not described["parameters"]:
@@ -172,9 +174,11 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
     if operation.access is not Access.OPEN:
         yield ResponseSpec(401, "Not the credential that this needs.", Error)
         yield ResponseSpec(429, "Too many requests; see Retry-After.", Error)
+    if operation.concerns is not None:
+        yield ResponseSpec(403, "The token, or its tenant, has no right to this.", Error)
     if internal:
         yield ResponseSpec(403, "From a web page, or under a foreign name.", Error)
-    if operation.parameters:
+    if operation.parameters or operation.concerns is About.TENANTS:
         yield ResponseSpec(404, "There is no such thing.", Error)
     if operation.versioned:
         if operation.method == "GET":

@@ -5,6 +5,7 @@ parameters are refused.
 """
 
 import asyncio
+import contextlib
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -22,7 +23,10 @@ from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import NONCE_FIELD
 from smartgw.api.callers.page_sign_in import READER
 from smartgw.api.metering import ServiceRates
+from smartgw.api.rights import allow, need, unknown
+from smartgw.callers.rights import Right
 from smartgw.callers.tokens import Caller, Role
+from smartgw.state.durable import DurableState, StateUnavailable
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BODY: Final = 64 << 10
@@ -41,6 +45,17 @@ class Access(StrEnum):
     OPEN = "open"
     SIGNED_IN = "signed_in"
     SERVICE = "service"
+
+
+class About(StrEnum):
+    """Whose things an operation reads or changes (contract 16.16)."""
+
+    PLATFORM = "platform"
+    """Tokens of tenants are refused."""
+    APP = "app"
+    """Those of the tenant of the app in its path."""
+    TENANTS = "tenants"
+    """The operation finds out, and must use `Call.allow`, or `Call.need` and `Call.sees`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +79,7 @@ class Operation:
         media_type: media type of a successful response that is not JSON.
         takes: media types of a request body without a model, which has at most `most` bytes.
         metered: the operation charges its callers itself (contract 8.5).
+        right, about: see `needs` and `concerns`.
     """
 
     name: str
@@ -81,6 +97,22 @@ class Operation:
     takes: tuple[str, ...] = ()
     most: int = MAX_BODY
     metered: bool = False
+    right: Right | None = None
+    about: About | None = None
+
+    @property
+    def needs(self) -> Right:
+        """The right that a service needs: by default `read` for GET, otherwise `write`."""
+        return self.right or (Right.READ if self.method == "GET" else Right.WRITE)
+
+    @property
+    def concerns(self) -> About | None:
+        """Whose things it is about. None: it is public, and needs no right."""
+        if self.about is not None or self.access is Access.OPEN:
+            return self.about
+        if "{app_id}" in self.path:
+            return About.APP
+        return About.PLATFORM if self.access is Access.SERVICE else None
 
     @property
     def parameters(self) -> tuple[str, ...]:
@@ -101,6 +133,7 @@ class Call:
         caller: None if the operation is open to all.
         path: the path's parameters, decoded.
         query, body: the parsed models. `body` is bytes if the operation does not take JSON.
+        right: the right that its operation needs.
     """
 
     request: web.Request
@@ -108,6 +141,19 @@ class Call:
     path: Mapping[str, str]
     query: Any
     body: Any
+    right: Right = Right.READ
+
+    def sees(self, tenant: str | None) -> bool:
+        """Return whether the caller sees the things of a tenant, or with None the platform's."""
+        return self.service.rights.sees(tenant)
+
+    def need(self) -> None:
+        """Raise ApiError unless the caller has the right of the operation."""
+        need(self.service.rights, self.right)
+
+    def allow(self, tenant: str | None, missing: ApiError | None = None) -> None:
+        """Raise ApiError unless the caller may do this to a thing. See `rights.allow`."""
+        allow(self.service.rights, self.right, tenant, missing)
 
     @property
     def request_id(self) -> str:
@@ -137,10 +183,19 @@ Bound = tuple[Operation, Do]
 class AccessGuard:
     """Authorises the requests of one listener.
 
-    `internal`: the tokens of the operator and of the operators' page are valid too.
+    `internal`: the tokens of the operator and of the operators' page are valid too. `durable`
+    returns the store, which knows the tenants of apps.
     """
 
-    def __init__(self, credentials: Credentials, rates: ServiceRates, *, internal: bool) -> None:
+    def __init__(
+        self,
+        credentials: Credentials,
+        rates: ServiceRates,
+        durable: Callable[[], DurableState | None] = lambda: None,
+        *,
+        internal: bool,
+    ) -> None:
+        self._durable = durable
         self._credentials = credentials
         self._rates = rates
         self._internal = internal
@@ -179,6 +234,24 @@ class AccessGuard:
             if refused is not None:
                 raise refused
         return caller
+
+    async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
+        """Raise ApiError if the rights of a caller do not cover an operation."""
+        rights, about = caller.rights, operation.concerns
+        if about is None:
+            return
+        if rights.tenants is None or about is About.PLATFORM:
+            allow(rights, operation.needs, None)
+        elif about is About.APP:
+            app_id = _path(operation, request.rel_url.raw_path)["app_id"]
+            durable = self._durable()
+            if durable is not None and not rights.sees(durable.desired.tenant_of(app_id)):
+                # It may have been registered at another gateway a moment ago.
+                with contextlib.suppress(StateUnavailable):
+                    await durable.look()
+            if durable is None or not rights.sees(durable.desired.tenant_of(app_id)):
+                raise unknown("app", app_id)
+            need(rights, operation.needs)
 
     def notice(self, request: web.Request) -> None:
         """Charge a service to its own window at an operation that is open to all.
@@ -247,6 +320,8 @@ def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
 def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
         caller = await guard.admit(request, operation.access, metered=operation.metered)
+        if caller is not None:
+            await guard.authorise(request, operation, caller)
         url = request.rel_url
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
         body: object = None
@@ -254,7 +329,7 @@ def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
             body = await _bytes(operation.takes, operation.most, request)
         elif operation.body is not None:
             body = await _body(operation.body, request)
-        return response_of(await do(Call(request, caller, path, query, body)))
+        return response_of(await do(Call(request, caller, path, query, body, operation.needs)))
 
     return handle
 

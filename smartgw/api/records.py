@@ -22,9 +22,11 @@ from smartgw.api.answers import (
 )
 from smartgw.api.audit import Audit
 from smartgw.api.operations import Call, Reply
+from smartgw.api.rights import unknown
 from smartgw.state.desired import Desired, Skipped, Stored
 from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable
 from smartgw.state.records import MAX_BYTES, Record, RecordKind, encode, key_of
+from smartgw.state.tenants.ownership import tenants_of
 
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
@@ -41,7 +43,7 @@ Make = Callable[[Record | None], Record]
 
 
 class Records:
-    """Reads and changes records of one kind.
+    """Reads and changes records of one kind, as far as the caller may (contract 16.16).
 
     Args:
         durable: returns the store, or None without one.
@@ -68,6 +70,7 @@ class Records:
         """Return the record under a key, or 304 if the caller has the current version."""
         durable = self._known()
         stored = durable.desired.records.get(key)
+        self._allow(call, stored, subject)
         if not isinstance(stored, Stored):
             raise self._unknown(subject, stored)
         etag = etag_of(stored)
@@ -77,13 +80,14 @@ class Records:
         return Reply(self._shown(durable.desired, stored), 200, etag, fields)
 
     async def page(
-        self, members: str, cursor: str, limit: int, wanted: Callable[[Record], bool]
+        self, call: Call, members: str, wanted: Callable[[Record], bool] = lambda _: True
     ) -> Reply:
         """Return a page of records that `wanted` accepts, sorted by key.
 
-        `members` is the list's name.
+        `members` is the list's name. The query of the call is a `Page`.
         """
-        durable = self._known()
+        call.need()
+        cursor, limit, durable = call.query.cursor, call.query.limit, self._known()
         desired = durable.desired
         prefix = f"{self._kind}."
         after = f"{prefix}{cursor}"
@@ -91,7 +95,12 @@ class Records:
         def follows(pair: tuple[str, Stored | Skipped]) -> bool:
             key, stored = pair
             listed = key.startswith(prefix) and key > after
-            return listed and isinstance(stored, Stored) and wanted(stored.record)
+            return (
+                listed
+                and isinstance(stored, Stored)
+                and wanted(stored.record)
+                and sees(call, desired, stored.record)
+            )
 
         found, _, _ = await first_rows(desired.records.items(), itemgetter(0), limit + 1, follows)
         more = len(found) > limit
@@ -134,7 +143,7 @@ class Records:
             durable = self._writable()
             found = durable.desired.records.get(key)
             try:
-                record = self._made(make, found)
+                record = self._made(call, make, found, subject)
                 same = isinstance(found, Stored) and found.record == record
                 doubtful = same or not self._holds(match, none_match, _readable(found))
             except ApiError:
@@ -143,7 +152,7 @@ class Records:
                 # Not by what another gateway may have changed a moment ago.
                 fresh = await self._look(durable)
                 found = durable.desired.records.get(key)
-            record = self._made(make, found)
+            record = self._made(call, make, found, subject)
             before = _readable(found)
             self._check(match, none_match, before)
             if before is not None and before.record == record:
@@ -154,7 +163,7 @@ class Records:
                 await self._again(match or none_match, durable, key, conflict, attempt)
                 continue
             except NameTaken as error:
-                raise _taken(error, place(error.name)) from None
+                raise _taken(call, durable.desired, error, place(error.name)) from None
             except StateUnavailable as error:
                 raise not_stored(error) from None
             done = action or ("create" if before is None else "replace")
@@ -183,6 +192,7 @@ class Records:
             if not fresh and (before is None or not self._holds(match, None, before)):
                 fresh = await self._look(durable)
                 found = durable.desired.records.get(key)
+            self._allow(call, found, next(iter(subject.values())))
             if is_newer(found):
                 raise newer_version(f"the {self._name}")
             self._check(match, None, _readable(found))
@@ -204,11 +214,26 @@ class Records:
 
     # ---- steps ----
 
-    def _made(self, make: Make, found: Stored | Skipped | None) -> Record:
+    def _allow(self, call: Call, found: Stored | Skipped | None, name: str) -> None:
+        """Refuse a tenant's service what is missing and what is another's, with the same error."""
+        if not call.sees(None):
+            if not isinstance(found, Stored) or not sees(call, self._known().desired, found.record):
+                raise unknown(self._name, name)
+            call.need()
+
+    def _made(
+        self, call: Call, make: Make, found: Stored | Skipped | None, subject: dict[str, str]
+    ) -> Record:
+        name = next(iter(subject.values()))
+        if found is not None:
+            self._allow(call, found, name)
         if is_newer(found):
             raise newer_version(f"the {self._name}")
         before = _readable(found)
         record = make(None if before is None else before.record)
+        if not sees(call, self._known().desired, record):
+            raise unknown(self._name, name)
+        call.need()
         if len(encode(record)) > MAX_BYTES:
             text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
             raise BadBody(("", text))
@@ -293,6 +318,11 @@ class Records:
         return {"Age": str(int(durable.age or 0))}
 
 
+def sees(call: Call, desired: Desired, record: Record) -> bool:
+    """Return whether a record belongs to the tenants of a caller."""
+    return call.sees(None) or all(map(call.sees, tenants_of(desired, record) or (None,)))
+
+
 def etag_of(stored: Stored) -> str:
     """Return the entity tag of a write. It stays unique if the bucket is created again."""
     return f"{stored.revision}-{int(stored.time * 1000):x}"
@@ -375,8 +405,9 @@ def tags_of(call: Call, name: str) -> Tags | None:
         raise ApiError(400, "bad_parameter", f"{name}: {error}", parameter=name) from None
 
 
-def _taken(error: NameTaken, place: str) -> ApiError:
-    holder = {} if error.holder is None else {"holder": error.holder}
+def _taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
+    seen = error.holder is not None and call.sees(desired.tenant_of(error.holder))
+    holder = {"holder": error.holder} if seen else {}
     more = {"name": error.name, **holder}
     return ApiError(409, "name_taken", f"{place}: {error}", pointer=place, more=more)
 

@@ -25,6 +25,7 @@ from smartgw.callers.consumer import (
     rule_for,
 )
 from smartgw.callers.key_set import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
+from smartgw.callers.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights, rights_of
 from smartgw.callers.terms import AppTerms
 from smartgw.errors import Reason
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
@@ -81,6 +82,7 @@ class Caller:
             issuer and session id (contract 8.5).
         roles: the roles that the issuer gives it, for apps.
         ends: Unix seconds at which its token ends, clocks that differ included.
+        rights: what a service may do at the API.
     """
 
     role: Role
@@ -89,6 +91,7 @@ class Caller:
     session_id: str
     roles: frozenset[str] = field(default=frozenset(), compare=False)
     ends: float = field(default=math.inf, compare=False)
+    rights: ServiceRights = field(default=UNBOUNDED, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,7 @@ class Issuer:
         name, audience: required values of `iss` and `aud`.
         roles: the roles that it may grant. With only one, a token may omit its role.
         role_claim: the claim with the caller's roles for apps. Dots lead into an object.
+        may: the most that its services may do at the API.
     """
 
     name: str
@@ -106,6 +110,7 @@ class Issuer:
     roles: frozenset[Role]
     keys: KeySet
     role_claim: str = "roles"
+    may: frozenset[Right] = EVERY_RIGHT
 
 
 def bearer(fields: Sequence[str]) -> str | Refusal:
@@ -236,7 +241,11 @@ def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) 
     if role is None:
         return Refusal.ROLE_NOT_GRANTED
     roles = _app_roles(claims, issuer.role_claim)
-    return Caller(role, issuer.name, str(subject), str(session_id), roles, expires + skew)
+    try:
+        rights = rights_of(claims, issuer.may) if role is Role.SERVICE else UNBOUNDED
+    except ValueError:
+        return Refusal.BAD_CLAIMS
+    return Caller(role, issuer.name, str(subject), str(session_id), roles, expires + skew, rights)
 
 
 def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:
@@ -304,6 +313,7 @@ def mint(
     issuer: str = ISSUER,
     audience: str = AUDIENCE,
     session_id: str | None = None,
+    rights: ServiceRights = UNBOUNDED,
 ) -> str:
     """Return a signed token that is valid from `now` (Unix seconds) for `ttl` seconds."""
     # Late, for gateways make none.
@@ -321,4 +331,8 @@ def mint(
     }
     if session_id is not None:
         claims["sid"] = session_id
+    if rights.tenants is not None:
+        claims["tenants"] = sorted(rights.tenants)
+    if rights.may != EVERY_RIGHT:
+        claims["may"] = sorted(rights.may)
     return jwt.encode(claims, key, ED25519, headers={"kid": identity.public_key.key_id})

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from smartgw.callers.rights import Right, ServiceRights
 from smartgw.cli import CommandError
 from smartgw.cli.parser import argument
 from smartgw_hosts import keyfile
@@ -22,6 +23,7 @@ examples:
   smartgw token issuer.seed --keygen
   smartgw token issuer.seed --role service --sub deploy --ttl 3600
   smartgw token issuer.seed --role session --sub ann --sid s-1
+  smartgw token issuer.seed --tenant acme --may read --may write
   SMARTGW_TOKEN=$(smartgw token issuer.seed) smartgw apps
   smartgw token issuer.seed --ttl -60          one that has expired, to see it refused
 """
@@ -47,6 +49,9 @@ def run(args: argparse.Namespace) -> int:
         issuer=issuer,
         audience=audience,
         session_id=args.sid,
+        rights=ServiceRights(
+            args.tenant and frozenset(args.tenant), frozenset(map(Right, args.may or Right))
+        ),
     )
     if args.json:
         facts = {"role": args.role, "issuer": issuer, "subject": args.sub}
@@ -123,6 +128,19 @@ ARGUMENTS = (
         "--sub", metavar="NAME", default="developer", type=_name, help="who (default: developer)"
     ),
     argument("--sid", metavar="ID", type=_name, help="the session's id"),
+    argument(
+        "--tenant",
+        metavar="ID",
+        action="append",
+        help="only for this tenant's things; may be given again",
+    ),
+    argument(
+        "--may",
+        metavar="RIGHT",
+        action="append",
+        choices=[right.value for right in Right],
+        help=f"only this right: {', '.join(Right)}; may be given again",
+    ),
     argument("--ttl", metavar="SECONDS", default=3600, type=_ttl, help="how long it counts (3600)"),
     argument(
         "--issuer", metavar="NAME", type=_name, help="its `iss` (default: smartgw-development)"

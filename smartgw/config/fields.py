@@ -301,6 +301,10 @@ class IssuerConfig(Section):
         '"session" is a signed-in user, a "caller" can only call apps. A token names its role in '
         '`role`. It may omit this if the issuer has only one, or for "caller".',
     )
+    may: tuple[Literal["read", "write", "rollout", "approve", "gateways"], ...] = Field(
+        default=("read", "write", "rollout", "approve", "gateways"),
+        description="The most that its services may do at the API, whatever their tokens say.",
+    )
     role_claim: Text = Field(
         default="roles",
         examples=["realm_access.roles"],

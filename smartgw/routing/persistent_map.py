@@ -5,6 +5,8 @@ a million names takes microseconds.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import compress
+from operator import is_not
 from typing import Final, Generic, TypeVar
 
 K = TypeVar("K")
@@ -52,6 +54,17 @@ class PersistentMap(Generic[K, V]):
         """Yield all values in arbitrary order."""
         for part in self._parts:
             yield from part.values()
+
+    def differing(self, other: "PersistentMap[K, V]") -> Iterator[K]:
+        """Yield the keys that do not have the very same value in both.
+
+        Shared parts are skipped, so this is cheap for a mapping and a near successor.
+        """
+        for number in compress(range(_PARTS), map(is_not, self._parts, other._parts)):
+            ours, theirs = self._parts[number], other._parts[number]
+            for key in ours | theirs:
+                if ours.get(key) is not theirs.get(key):
+                    yield key
 
     def edit(self) -> "MapBuilder[K, V]":
         """Return a builder for the next mapping."""

@@ -4,11 +4,14 @@ Each write of the store creates the next `Desired`, at a cost that depends on th
 apps claim a name, the record with the lower revision gets it, so all gateways agree (contract 3.3).
 """
 
+import base64
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from itertools import islice
 from typing import Final, TypeVar
 
+from smartgw.bundles.checksums import Checksums
 from smartgw.callers.key_records import key_key
 from smartgw.callers.keys import ApiKey
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
@@ -47,6 +50,10 @@ _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
 _DOMAIN_KEYS: Final = f"{DOMAINS}."
 _CLAIMING: Final = (f"{RecordKind.APPS}.", _DOMAIN_KEYS)
 """What the keys of records begin with that claim names."""
+UNVERSIONED: Final = (f"{RecordKind.PROBERS}.",)
+"""What the keys of records begin with that are the gateways' own notes. No version counts them."""
+ENCODED: Final = b"~"
+"""Begins a value in base64, in place of one that does not fit on a line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +123,36 @@ class StateDifference:
         return bool(self.apps or self.enrolments or self.zones or self.domains or self.keys)
 
 
+def value_of(stored: Stored | Skipped | None) -> bytes | None:
+    """Return the value of a record as bundles have it, on one line. None without a record."""
+    if stored is None:
+        return None
+    if isinstance(stored, Stored):
+        return encode(stored.record)
+    fits = stored.value.startswith(b"{") and b"\n" not in stored.value
+    return stored.value if fits else ENCODED + base64.b64encode(stored.value)
+
+
+class _LastSummed:
+    """The checksums that were last asked of a state or of its successors. Threads may share it."""
+
+    _AT_ONCE: Final = 20_000
+    """Records in one step: to sort more would keep other threads waiting."""
+
+    def __init__(self) -> None:
+        self._last: tuple[PersistentMap[str, Stored | Skipped], Checksums] | None = None
+
+    def of(self, records: PersistentMap[str, Stored | Skipped]) -> Checksums:
+        before, checksums = self._last or (PersistentMap(), Checksums())
+        if records is not before:
+            keys = (key for key in records.differing(before) if not key.startswith(UNVERSIONED))
+            while some := [*islice(keys, self._AT_ONCE)]:
+                found = ((key, records.get(key)) for key in some)
+                checksums = checksums.changed({key: value_of(one) for key, one in found})
+            self._last = records, checksums
+        return checksums
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Desired:
     """The shared state at one revision.
@@ -142,6 +179,7 @@ class Desired:
     newer: int = 0
     contested: int = 0
     lift: int = field(default=0, kw_only=True)
+    summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
 
     @property
     def generation(self) -> int:
@@ -168,6 +206,19 @@ class Desired:
         }
 
     @property
+    def checksums(self) -> Checksums:
+        """The checksums of the records (16.5), at the cost of what changed since the last use.
+
+        Use it in a thread: the first time takes seconds for 100,000 records.
+        """
+        return self.summed.of(self.records)
+
+    @property
+    def version(self) -> str:
+        """24 hex digits that are equal for equal records. See `checksums` for the cost."""
+        return self.checksums.version
+
+    @property
     def digest(self) -> str:
         """32 hex digits that are equal if the same records are in force at the same revisions."""
         return f"{self.total:0{2 * _DIGEST_BYTES}x}"
@@ -181,6 +232,11 @@ class Desired:
         """Return a registered app, or None."""
         stored = self.stored(app_key(app_id))
         return None if stored is None or not isinstance(stored.record, App) else stored.record
+
+    def tenant_of(self, app_id: str) -> str | None:
+        """Return the tenant of an app, or None if it is not registered."""
+        app = self.app(app_id)
+        return None if app is None else app.belongs_to
 
     def stored(self, key: str) -> Stored | None:
         """Return the record in force under a key (`records.app_key`, `records.enrolment_key`), or
@@ -408,6 +464,7 @@ class Draft:
             self._newer,
             self._contested,
             lift=self.lift,
+            summed=self._base.summed,
         )
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),

@@ -9,115 +9,22 @@ import contextlib
 import fcntl
 import logging
 import os
-import re
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from enum import StrEnum
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from smartgw.bundles.signed import COUNTS, FileFault, SnapshotRefused
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
-from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
+from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
 _log = logging.getLogger(__name__)
-
-
-_MAX_HEAD: Final = 200
-COUNTS: Final = range(1 << 53)
-
-
-class FileFault(StrEnum):
-    """Why a file was refused. File names and the status show it."""
-
-    OVERSIZE = "oversize"
-    TRUNCATED = "truncated"
-    MALFORMED = "malformed"
-    NEWER_FORMAT = "newer_format"
-    FOREIGN_KEY = "foreign_key"
-    BAD_SIGNATURE = "bad_signature"
-    FOREIGN_CLUSTER = "foreign_cluster"
-    ROLLED_BACK = "rolled_back"
-    UNREADABLE = "unreadable"
-
-
-class SnapshotRefused(ValueError):
-    """An invalid file. `fault` is the reason. The message has details on one line."""
-
-    def __init__(self, fault: FileFault, detail: str) -> None:
-        super().__init__(f"{fault}: {detail}")
-        self.fault = fault
-
-
-@dataclass(frozen=True, slots=True)
-class Form:
-    """The format of a file.
-
-    Attributes:
-        context: context of its signature.
-        version: highest version that this gateway can read.
-        most: maximum size in bytes.
-    """
-
-    magic: bytes
-    context: bytes
-    version: int
-    most: int
-    _head: re.Pattern[bytes] = field(init=False)
-
-    def __post_init__(self) -> None:
-        pattern = rb" ([1-9][0-9]{0,5}) ([0-9a-f]{16}) ([1-9][0-9]{0,9}) ([A-Za-z0-9_-]{86})\n"
-        object.__setattr__(self, "_head", re.compile(re.escape(self.magic) + pattern))
-
-    def seal(self, body: bytes, identity: Identity) -> bytes:
-        """Return the signed file with this body."""
-        key_id = identity.public_key.key_id.encode()
-        lead = b"%b %d %b %d" % (self.magic, self.version, key_id, len(body))
-        signature = encode64(identity.sign(self.context, lead + b"\n" + body)).encode()
-        return lead + b" " + signature + b"\n" + body
-
-    def body(self, data: bytes, key: PublicKey) -> bytes:
-        """Verify a file and return its body.
-
-        Raises SnapshotRefused if it is incomplete, has another signature, or has an unknown
-        version.
-        """
-        if len(data) > self.most:
-            raise SnapshotRefused(FileFault.OVERSIZE, f"more than {self.most} bytes")
-        head = self._head.match(data)
-        if head is None:
-            begun = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
-            if len(data) < _MAX_HEAD and b"\n" not in data and begun:
-                raise SnapshotRefused(FileFault.TRUNCATED, f"ends after {len(data)} bytes")
-            raise SnapshotRefused(FileFault.MALFORMED, "does not begin as it should")
-        form, key_id, length = int(head[1]), head[2].decode(), int(head[3])
-        if form > self.version:
-            raise SnapshotRefused(
-                FileFault.NEWER_FORMAT, f"format {form}, this version reads up to {self.version}"
-            )
-        if key_id != key.key_id:
-            raise SnapshotRefused(
-                FileFault.FOREIGN_KEY, f"signed by key {key_id}, this cluster's is {key.key_id}"
-            )
-        body = data[head.end() :]
-        if len(body) < length:
-            raise SnapshotRefused(FileFault.TRUNCATED, f"{len(body)} bytes of {length}")
-        if len(body) > length:
-            raise SnapshotRefused(FileFault.MALFORMED, "goes on after its end")
-        try:
-            signature = decode64(head[4].decode())
-        except ValueError as error:
-            raise SnapshotRefused(FileFault.MALFORMED, f"signature: {error}") from None
-        if not key.verify(self.context, data[: head.start(4) - 1] + b"\n" + body, signature):
-            raise SnapshotRefused(
-                FileFault.BAD_SIGNATURE, "altered, or not written by this cluster's key"
-            )
-        return body
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,11 +66,6 @@ def check(stamp: Stamp, cluster: str, seen: int) -> None:
         raise SnapshotRefused(
             FileFault.ROLLED_BACK, f"generation {stamp.generation}, and {seen} was written already"
         )
-
-
-def malformed(error: ValueError) -> SnapshotRefused:
-    """Return the refusal of an invalid body."""
-    return SnapshotRefused(FileFault.MALFORMED, ascii(str(error)[:200])[1:-1])
 
 
 KEPT_ASIDE: Final = 5

@@ -10,19 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from smartgw.bundles.signed import COUNTS, Form, malformed
 from smartgw.state.desired import Desired, Draft, Skipped, Stored
-from smartgw.state.disk import (
-    COUNTS,
-    Encode,
-    FileKind,
-    Form,
-    SnapshotWriter,
-    Stamp,
-    StateFolder,
-    check,
-    malformed,
-    stamp_of,
-)
+from smartgw.state.disk import Encode, FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
 from smartgw.state.records import Unreadable, decode, encode
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object

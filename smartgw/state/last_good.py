@@ -8,19 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.bundles.signed import COUNTS, Form, malformed
 from smartgw.problems.problem import PartFault, ProblemId
-from smartgw.state.disk import (
-    COUNTS,
-    Encode,
-    FileKind,
-    Form,
-    SnapshotWriter,
-    Stamp,
-    StateFolder,
-    check,
-    malformed,
-    stamp_of,
-)
+from smartgw.state.disk import Encode, FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any, Final, cast
 
 from smartgw.callers.key_records import KEYS, key_key, key_members, key_of_members
-from smartgw.callers.keys import ApiKey
+from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.callers.terms import (
     LLM_GAP,
     LLM_HEAD,
@@ -166,6 +166,11 @@ class App:
     plain_http: bool = False
     tenant: str | None = None
     terms: AppTerms | None = None
+
+    @property
+    def belongs_to(self) -> str:
+        """Its tenant, which is `default` if it names none (contract 16.16)."""
+        return self.tenant or DEFAULT_TENANT
 
     @property
     def served_label(self) -> str | None:

@@ -18,6 +18,7 @@ import aiohttp
 from smartgw.api.callers.operator import Operator
 from smartgw.api.callers.page_sign_in import PageSignIn
 from smartgw.callers.key_set import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
+from smartgw.callers.rights import Right
 from smartgw.callers.tokens import Caller, Issuer, Refusal, Role, bearer, claimed, judge
 from smartgw.config.fields import AuthConfig
 from smartgw.config.values import is_keys_url
@@ -292,6 +293,7 @@ class Credentials:
                 each.audience,
                 frozenset(Role(role) for role in each.roles),
                 self._sources[each.issuer].keys,
+                may=frozenset(map(Right, each.may)),
             )
             for each in self._auth.issuer
             if each.issuer in self._sources

@@ -11,6 +11,7 @@ import secrets
 from hashlib import blake2b
 from typing import Final
 
+from smartgw.callers.rights import EVERY_RIGHT, Right, ServiceRights
 from smartgw.callers.tokens import Caller, Role
 from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 
@@ -55,7 +56,8 @@ class PageSignIn:
             return None
         text = f"smartgw-page-{int(now + TOKEN_SECONDS)}-{secrets.token_hex(8)}"
         if maker is not None:
-            text += f".{encode64(json.dumps([maker.issuer, maker.subject]).encode())}"
+            named = [maker.issuer, maker.subject, *sorted(EVERY_RIGHT - maker.rights.may)]
+            text += f".{encode64(json.dumps(named).encode())}"
         return f"{text}-{self._proof(text)}"
 
     def caller(self, field: str, now: float) -> Caller | None:
@@ -65,8 +67,11 @@ class PageSignIn:
             return None
         if int(found[2]) <= now:
             return None
-        issuer, subject = (READER, found[3]) if found[4] is None else json.loads(decode64(found[4]))
-        return Caller(Role.SERVICE, issuer, subject, subject)
+        reader = (READER, found[3], *EVERY_RIGHT - {Right.READ})
+        named = reader if found[4] is None else json.loads(decode64(found[4]))
+        issuer, subject, *denied = named
+        rights = ServiceRights(may=EVERY_RIGHT.difference(denied))
+        return Caller(Role.SERVICE, issuer, subject, subject, rights=rights)
 
     def _proof(self, text: str) -> str:
         return hmac.new(self._key, text.encode(), "sha256").hexdigest()

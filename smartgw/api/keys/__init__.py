@@ -17,8 +17,9 @@ from smartgw.api.audit import Audit
 from smartgw.api.forms.base import Id, Model, Page, StoredObject, StoredPage, Time, judged, unix_of
 from smartgw.api.forms.terms import Units
 from smartgw.api.models import AppPattern, Error
-from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import DurableSource, Records, etag_of, first_rows, updated_at
+from smartgw.api.rights import tenant_named, unknown
 from smartgw.callers.key_records import (
     KEYS,
     MAX_APPS,
@@ -160,6 +161,7 @@ LIST_KEYS = Operation(
     Access.SERVICE,
     (ResponseSpec(200, "A page of keys.", KeyList), _AWAY),
     query=Page,
+    about=About.TENANTS,
 )
 CREATE_KEY = Operation(
     "create_key",
@@ -171,6 +173,7 @@ CREATE_KEY = Operation(
     Access.SERVICE,
     (ResponseSpec(201, "The key, with its text.", KeyMade), _CLASH, _AWAY),
     body=KeyWrite,
+    about=About.TENANTS,
 )
 READ_KEY = Operation(
     "read_key",
@@ -182,6 +185,7 @@ READ_KEY = Operation(
     Access.SERVICE,
     (ResponseSpec(200, "The key.", KeyResource), _AWAY),
     versioned=True,
+    about=About.TENANTS,
 )
 PUT_KEY = Operation(
     "put_key",
@@ -194,6 +198,7 @@ PUT_KEY = Operation(
     (ResponseSpec(200, "The key.", KeyResource), _CLASH, _AWAY),
     body=KeyWrite,
     versioned=True,
+    about=About.TENANTS,
 )
 ROTATE_KEY = Operation(
     "rotate_key",
@@ -206,6 +211,7 @@ ROTATE_KEY = Operation(
     (ResponseSpec(200, "The key, with its new text.", KeyMade), _CLASH, _AWAY),
     body=RotationForm,
     versioned=True,
+    about=About.TENANTS,
 )
 REVOKE_KEY = Operation(
     "revoke_key",
@@ -217,6 +223,7 @@ REVOKE_KEY = Operation(
     Access.SERVICE,
     (ResponseSpec(204, "It is revoked."), _CLASH, _AWAY),
     versioned=True,
+    about=About.TENANTS,
 )
 
 
@@ -236,11 +243,8 @@ class KeysApi:
         )
 
     async def _list(self, call: Call) -> Reply:
-        page: Page = call.query
         oldest = time.time() - LISTED_SECONDS
-        return await self._keys.page(
-            "keys", page.cursor, page.limit, lambda record: not _is_over(record, oldest)
-        )
+        return await self._keys.page(call, "keys", lambda record: not _is_over(record, oldest))
 
     async def _read(self, call: Call) -> Reply:
         key_id = _key_id(call)
@@ -249,13 +253,13 @@ class KeysApi:
     async def _create(self, call: Call) -> Reply:
         key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
         text = _new_text(key_id)
-        key = _written(ApiKey(key_id, digest_of(text), ()), call.body)
+        key = _written(ApiKey(key_id, digest_of(text), ()), call)
         reply = await self._keys.put(call, key, {"key_id": key_id})
         await self._forget()
         return _with_text(reply, text)
 
     async def _put(self, call: Call) -> Reply:
-        return await self._change(call, lambda key: _written(key, call.body))
+        return await self._change(call, lambda key: _written(key, call))
 
     async def _rotate(self, call: Call) -> Reply:
         wanted: RotationForm = call.body
@@ -325,7 +329,7 @@ def _key_id(call: Call) -> str:
 
 def _found(call: Call, record: Record | None) -> ApiKey:
     if not isinstance(record, ApiKey):
-        raise ApiError(404, "unknown_key", f"no key {_key_id(call)} is there")
+        raise unknown("key", _key_id(call))
     return record
 
 
@@ -341,7 +345,9 @@ def _with_text(reply: Reply, text: str) -> Reply:
     )
 
 
-def _written(key: ApiKey, wanted: KeyWrite) -> ApiKey:
+def _written(key: ApiKey, call: Call) -> ApiKey:
+    wanted: KeyWrite = call.body
+    named = wanted.tenant if "tenant" in wanted.model_fields_set else None
     budget = wanted.budget
     return replace(
         key,
@@ -352,7 +358,7 @@ def _written(key: ApiKey, wanted: KeyWrite) -> ApiKey:
         budget=None if budget is None else UnitBudgets(None, budget.caller, budget.day),
         expires=None if wanted.expires is None else unix_of(wanted.expires),
         labels=tuple(sorted(wanted.labels.items())),
-        tenant=wanted.tenant,
+        tenant=tenant_named(call.service.rights, named) or DEFAULT_TENANT,
     )
 
 

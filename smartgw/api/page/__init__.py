@@ -35,6 +35,8 @@ from smartgw.api.operations import (
 )
 from smartgw.api.page.tables import AppTable, Column, HostTable, SortableTable
 from smartgw.api.records import first_rows
+from smartgw.api.rights import allow
+from smartgw.callers.rights import Right
 from smartgw.problems.problem import Severity, SubjectKind
 from smartgw_hosts.registry.records import HostRecord
 
@@ -69,6 +71,8 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
         return await _file(request.match_info.get("name", "index.html"))
     if (what := request.match_info["what"]) != "token":
         caller = await guard.admit(request, Access.SERVICE)
+        assert caller is not None
+        allow(caller.rights, Right.READ, None)
         if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
             # Or who has its token once would have one for ever.
             raise ApiError(403, "read_only", "a page opens no other page; run: smartgw page")
@@ -424,6 +428,7 @@ class LiveStreams:
             for operation, do in bounds
             if (operation.method, operation.media_type) == ("GET", "application/json")
             and not operation.metered
+            and operation.needs is Right.READ
         ]
         self._answers: dict[tuple[str | None, str], _Answer] = {}
         self._open = 0

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.bundles.signed import FileFault, SnapshotRefused
 from smartgw.state import last_desired
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.disk import FileFault, SnapshotRefused, Stamp
+from smartgw.state.disk import Stamp
 from smartgw.state.last_desired import Decisions, read, sealed
 from smartgw.state.records import VERSION, Record, app_key, encode, enrolment_key, key_of, register
 from smartgw_hosts.protocol.enrolment import Enrolment

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.state.disk import FileFault, StateFolder
+from smartgw.bundles.signed import FileFault
+from smartgw.state.disk import StateFolder
 from smartgw.state.last_good import KIND, Contents, encode, encode_host
 from smartgw_hosts import keyfile
 from tests.gateway import identity_of, seed_file

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.bundles.signed import FileFault, SnapshotRefused
 from smartgw.state import last_good
-from smartgw.state.disk import FileFault, SnapshotRefused
 from smartgw.state.last_good import Contents, decode, encode, encode_host
 from smartgw_hosts.protocol.messages import TEXT_BYTES, Description
 from smartgw_hosts.registry.records import KnownHost

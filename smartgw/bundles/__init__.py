@@ -1,0 +1,1 @@
+"""Bundles: the shared state in one signed file."""

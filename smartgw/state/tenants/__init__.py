@@ -1,0 +1,1 @@
+"""Tenants in the shared state: what is theirs, and what they may have."""

@@ -1,0 +1,58 @@
+"""Checksums and versions (contract 16.5)."""
+
+from hashlib import sha256
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from smartgw.bundles.checksums import Checksums
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.records import App, app_key, encode
+
+
+def plain_version(values: dict[str, bytes]) -> str:
+    """Return the version as the contract words it."""
+    lines: dict[str, str] = {}
+    for key in sorted(values):
+        name = key.split(".")[0]
+        lines[name] = lines.get(name, "") + f"{key} {sha256(values[key]).hexdigest()}\n"
+    sums = (f"{name} {sha256(lines[name].encode()).hexdigest()}\n" for name in sorted(lines))
+    return sha256("".join(sums).encode()).hexdigest()[:24]
+
+
+STEP = st.tuples(
+    st.sampled_from(["a", "a-b", "ab"]),
+    st.builds(range, st.integers(0, 300), st.integers(0, 900), st.integers(1, 3)),
+    st.sampled_from([b"1", b"2", None]),
+)
+
+
+@settings(max_examples=40)
+@given(st.lists(STEP, max_size=8))
+def test_the_way_to_the_records_does_not_count(
+    steps: list[tuple[str, range, bytes | None]],
+) -> None:
+    """16.5: the same records have the same version, after any changes."""
+    values: dict[str, bytes] = {}
+    checksums = Checksums()
+    for name, numbers, value in steps:
+        change = {f"{name}.{number}": value for number in numbers}
+        after = checksums.changed(change)
+        assert after.differing(checksums) == sorted(k for k in change if values.get(k) != value)
+        values = {key: one for key, one in (values | change).items() if one is not None}
+        assert after.version == plain_version(values)
+        assert [*after] == sorted(values)
+        assert sum(after.counts.values()) == len(values)
+        checksums = after
+
+
+def test_a_state_has_the_version_of_its_records_in_any_order_of_asking() -> None:
+    """16.5: revisions do not count, and an older state keeps its version."""
+    key, value = app_key("shop"), encode(App("shop"))
+    states = [Desired()]
+    for revision, written in enumerate((value, None, value), 1):
+        draft = Draft(states[-1])
+        draft.take(KeyValueEntry(key, written, revision, 1.0))
+        states.append(draft.done(revision, "bucket")[0])
+    versions = [plain_version({}), plain_version({key: value})] * 2
+    assert [one.version for one in states + states[::-1]] == versions + versions[::-1]
