@@ -10,7 +10,6 @@ import os
 import secrets
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -23,6 +22,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
 from smartgw.api.server import ApiListeners
+from smartgw.changes.acceptance import Acceptance
 from smartgw.config.limits import RatesConfig
 from smartgw.config.load import Settings, split_host_port
 from smartgw.gateway_bus import make_bus, outage
@@ -33,11 +33,12 @@ from smartgw.peers.follow import DirectoryFollower
 from smartgw.problems.changes import ChangeLog
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.judge import judge as judge_problems
-from smartgw.problems.problem import OF_THE_GATEWAY, PartFault, ProblemId, Severity
+from smartgw.problems.problem import OF_THE_GATEWAY, PartFault, ProblemId
 from smartgw.problems.report import GatewayReport, gateway_subject
 from smartgw.processes import handover
 from smartgw.processes.data_plane import LocalDataPlane, own_endpoints
 from smartgw.processes.drain import DrainController, DrainStep
+from smartgw.processes.known_hosts import KnownHosts
 from smartgw.processes.own_store import CounterStore
 from smartgw.processes.reload import Reloads, merge
 from smartgw.processes.tunnel_control import HostTunnels
@@ -47,7 +48,7 @@ from smartgw.readiness import Phase, Readiness, judge
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
-from smartgw.routing.tunnels import TUNNEL, TunnelPlace
+from smartgw.routing.tunnels import TunnelPlace
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.durable import DurableState
 from smartgw.state.shared import SharedState, reserved
@@ -59,10 +60,10 @@ from smartgw.telemetry.metrics import Family
 from smartgw.transport.upstream.peer_reach import PeerReach
 from smartgw.trust import Trust
 from smartgw.watch import ProblemWatch
-from smartgw.wiring import host_update, identity_of, own_identity, pool_settings, shown
+from smartgw.wiring import host_update, identity_of, own_identity, pool_settings
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.opening import PLACE_BYTES
 
 if TYPE_CHECKING:
@@ -88,7 +89,6 @@ class SmartGateway:
     ) -> None:
         self.settings = settings
         self.started_at = time.time()
-        self.drained_hosts: set[str] = set()
         processes = settings.processes
         self.leaving = DrainController(
             processes.unready_wait, processes.drain, self._order, self._connections
@@ -101,6 +101,7 @@ class SmartGateway:
         self._state = DiscoveryState(settings, pool_settings(settings))
         self._pool = self._state.pool
         self.tunnels = HostTunnels(self, self._state)
+        self._hosts = KnownHosts(self._state, self.tunnels.hosts, self._update, self._route)
         self._place_id = secrets.token_hex(PLACE_BYTES)
         self._shared: SharedState | None = None
         self._dns: Nameserver | None = None
@@ -124,6 +125,7 @@ class SmartGateway:
             *(settings.log.audit, settings.gateway, settings.cluster),
             on_change=self._changes.note,
         )
+        self.acceptance = Acceptance(self, self._decided, self._audit.event)
         self._api_listeners = ApiListeners(
             Api(self, self._credentials, self._audit, sessions_claim=settings.domains.sessions),
             self._credentials.operator,
@@ -171,7 +173,7 @@ class SmartGateway:
                 taking.close()
         if path is not None:
             self._offer = handover.Offer(
-                path, self._listeners, self._routed, self.tunnels.known, self._taken_over
+                path, self._listeners, self._hosts.routed, self.tunnels.known, self._taken_over
             )
             self._offer.open(needed=taking is None)
 
@@ -187,7 +189,7 @@ class SmartGateway:
             () if several else listeners.public,
             own,
             api,
-            self._suspect,
+            self._hosts.suspect,
             self._stale,
             self._place_id,
             self.tunnels,
@@ -200,7 +202,7 @@ class SmartGateway:
                 listeners.public,
                 own,
                 api,
-                self._suspect,
+                self._hosts.suspect,
                 self._stale,
                 self.tunnels,
                 self._credentials,
@@ -219,7 +221,7 @@ class SmartGateway:
             self._shared = SharedState(
                 settings,
                 partial(make_bus, settings, "state", self._local_plane.write_out),
-                self._decided,
+                self.acceptance.follow,
                 self._completed,
             )
         self._dns = Nameserver(settings, listeners.dns, self.durable, identity)
@@ -235,13 +237,14 @@ class SmartGateway:
             self._changes,
         )
         self._bus = make_bus(settings, "discovery", self._local_plane.write_out, self._bus_state)
-        self._discovery = Discovery(
-            self._bus, self._pool, self._trust, self._local_plane.pools, self._changed
+        self._discovery = self._hosts.discovery = Discovery(
+            self._bus, self._pool, self._trust, self._local_plane.pools, self._hosts.announced
         )
         known = await self._state.load(self._local_plane.pools.dialler.hosts)
-        if self._shared is not None and (desired := await self._shared.load()) is not None:
+        if self._shared is not None:
+            self._shared.store.checks.append(self._watch.check_readable)
             # Before any host: of some it says who they are, of some apps that they are suspended.
-            self._decided(desired, desired.whole())
+            self.acceptance.start(await self._shared.load())
         await self._discovery.start(known)
         self._state.start(lambda: self._listened)
         await self._bus.start()
@@ -259,6 +262,7 @@ class SmartGateway:
         """Close everything, even after a failed start. Drain first, or requests are lost."""
         await self.leaving.stop()
         await self.tunnels.stop()
+        await self.acceptance.stop()
         for timer in (self._settling, self._refusing):
             if timer is not None:
                 timer.cancel()
@@ -295,13 +299,7 @@ class SmartGateway:
 
     async def drain_host(self, host_id: str, *, undo: bool) -> bool:
         """Drain a host, or undo that. Return False if it is unknown."""
-        tunnelled = self.tunnels.hosts.record(host_id)
-        record = tunnelled or self._pool.record(host_id)
-        if record is None:
-            return False
-        (self.drained_hosts.discard if undo else self.drained_hosts.add)(host_id)
-        (self._changed if tunnelled is None else self.dialled)([record], [])
-        return True
+        return self._hosts.drain(host_id, undo=undo)
 
     def reject(self, why: str) -> None:
         """Record that a changed configuration is invalid, until a valid one is loaded."""
@@ -330,6 +328,7 @@ class SmartGateway:
         api = await self._own_api()
         for plane in self._planes:
             plane.reload(self._counting.told(settings), api)
+        self.acceptance.retry()
         self._reloads.accept(kept, time.time())
         _log.info("the configuration was read again and is in force")
         if kept:
@@ -355,6 +354,8 @@ class SmartGateway:
             self._refusing.cancel()
             self._refusing = None
         _log.info("%s", step.told)
+        if self.leaving.final:
+            self.acceptance.leave()
         await self._data_plane.order(step)
         if step is DrainStep.STOP and not self.leaving.final:
             # A little later, when no worker looks at the sockets any more. Closing them would
@@ -371,9 +372,6 @@ class SmartGateway:
         await self._worker_pool.refresh()
         return self._worker_pool.connections
 
-    def _routed(self) -> list[str]:
-        return [r.host_id for r in self._pool.records() if r.state is HostState.HEALTHY]
-
     async def _wait_for(self, hosts: Collection[str]) -> None:
         """Wait until the routing table is complete and has these hosts of the previous generation.
 
@@ -384,7 +382,7 @@ class SmartGateway:
         deadline = loop.time() + discovery.heartbeat * discovery.missed + _SETTLE_MARGIN
         plane = self._data_plane
         while not (self._complete and plane.settled and self.dns.known) or (
-            not set(hosts) <= set(self._routed())
+            not set(hosts) <= set(self._hosts.routed())
         ):
             if not hosts and self._state.serves() and plane.settled:
                 return
@@ -428,7 +426,7 @@ class SmartGateway:
                 "https": list(settings.listen.https),
                 "internal": settings.listen.internal,
                 "phase": self.leaving.phase.value,
-                "drained_hosts": sorted(self.drained_hosts),
+                "drained_hosts": sorted(self._hosts.drained),
             },
             "state": self._state.status(),
             "shared": None if self._shared is None else self._shared.status(),
@@ -469,6 +467,7 @@ class SmartGateway:
         )
         parts = (
             *(self._trust, self._state, self.directory, self._dns, self._credentials, plane),
+            *(pool, self.acceptance),
             *(() if away else (self._shared, self._certificates)),
         )
         for part in parts:
@@ -478,12 +477,6 @@ class SmartGateway:
         if plane is not None:
             yield from self._counting.faults(self._counted())
             yield from exhaustion.faults(self._counted())
-        if pool is not None:
-            serving = sum(slot.serving.is_set() for slot in pool.slots)
-            if serving < len(pool.slots):
-                facts = {"serving": serving, "all": len(pool.slots)}
-                severity = None if serving else Severity.CRITICAL
-                yield PartFault(ProblemId.WORKER_CRASHING, facts, severity=severity)
         yield from self.tunnels.faults()
         if self._domains is not None:
             yield from self._domains.faults(self.settings.base_domains[0])
@@ -590,20 +583,11 @@ class SmartGateway:
 
     def hosts(self) -> Sequence[HostRecord]:
         """All known hosts with their states, including drained ones."""
-        dialled = self.tunnels.hosts
-        announced = (one for one in self._pool.records() if one.host_id not in dialled)
-        return self._shown([*announced, *dialled.records()])
-
-    def _shown(self, records: list[HostRecord]) -> list[HostRecord]:
-        if self._discovery is not None:
-            records = self._discovery.wrong_clocks.shown(records, time.monotonic())
-        return [shown(record, self.drained_hosts) for record in records]
+        return self._hosts.all()
 
     def host(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
-        record = self.tunnels.hosts.record(host_id) or self._pool.record(host_id)
-        found = self._shown([] if record is None else [record])
-        return next((one for one in found if one.host_id == host_id), None)
+        return self._hosts.find(host_id)
 
     async def explain(self, question: Question) -> dict[str, Any] | None:
         """Explain how a request would be routed.
@@ -659,6 +643,13 @@ class SmartGateway:
         self._apps = apps
         self._data_plane.declare(apps, self._complete)
 
+    async def settle(self) -> None:
+        """See `smartgw.changes.acceptance.Accepting`."""
+        await self._data_plane.in_force()
+        await self.dns.zones.in_force()
+        if self._shared is not None:
+            await self._shared.on_disk()
+
     def _decided(self, desired: Desired, difference: StateDifference) -> None:
         if difference.keys:
             # Before the apps that ask for them.
@@ -673,19 +664,12 @@ class SmartGateway:
         if self._certificates is not None:
             self._certificates.follow(desired, difference)
 
-    def _changed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        if len(dialled := self.tunnels.hosts):
-            # An id joins in one way. What has dialled is told apart.
-            updates = [one for one in updates if dialled.yields(one)]
-            removed = [host_id for host_id in removed if host_id not in dialled]
-        drained, resolver = self.drained_hosts, self._own.pools.dialler.hosts
-        self._route(updates, [host_update(one, drained, resolver) for one in updates], removed)
-        self._state.changed(updates)
+    def _update(self, host: HostRecord) -> HostUpdate:
+        return host_update(host, self._hosts.drained, self._own.pools.dialler.hosts)
 
     def _route(
         self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
     ) -> None:
-        self.drained_hosts.difference_update(removed)
         self._data_plane.apply(updates, removed)
         if self._watch is not None:
             self._watch.hosts.follow(records, removed, time.monotonic())
@@ -694,13 +678,7 @@ class SmartGateway:
 
     def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changed and removed hosts that have dialled this gateway."""
-        drained, resolver = self.drained_hosts, self._own.pools.dialler.hosts
-        told = [host_update(one, drained, resolver) for one in updates]
-        # What they call their address is that of a gateway.
-        records = [replace(one, address="") for one in updates]
-        self._route(records, [replace(one, address=TUNNEL, resolved=()) for one in told], removed)
-        if announced := [one for one in map(self._pool.record, removed) if one is not None]:
-            self._changed(announced, [])
+        self._hosts.dialled(updates, removed)
 
     @property
     def trusting(self) -> bool:
@@ -758,10 +736,6 @@ class SmartGateway:
         for plane in self._planes:
             plane.certify(records, changes)
 
-    def _suspect(self, host_id: str) -> None:
-        if self._discovery is not None:
-            self._discovery.suspect(host_id)
-
     def _bus_state(self, connected: bool) -> None:
         if self._listened:
             return
@@ -782,8 +756,7 @@ class SmartGateway:
         """Update the routing table after the bus or the shared state was read."""
         if self._shared is not None and self._shared.known:
             # Also where nothing is registered: that is known now.
-            self._data_plane.register(self._shared.store.desired, ())
-            self.dns.zones.follow(self._shared.store.desired, ())
+            self.acceptance.follow(self._shared.store.desired, StateDifference())
         self._data_plane.declare(self._apps, self._complete)
 
     @property

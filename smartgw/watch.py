@@ -4,13 +4,16 @@ Once a second it collects the faults of all parts. `smartgw.problems` decides wh
 """
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from typing import Final, Protocol
 
+from smartgw.changes.acceptance import Acceptance
+from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_readable
 from smartgw.config.load import Settings
 from smartgw.nameserver import Nameserver
 from smartgw.problems import changes as changed
@@ -42,8 +45,9 @@ from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.tunnels import TunnelPlace
-from smartgw.state.desired import Desired
-from smartgw.state.records import App
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import DurableState
+from smartgw.state.records import FORMS, App
 from smartgw.status import Facts
 from smartgw.transport.upstream.peer_reach import PeerReach
 from smartgw.usage.ledger import UsageLedger
@@ -72,6 +76,7 @@ class Watched(Protocol):
     """What the watch reads of the gateway."""
 
     settings: Settings
+    acceptance: Acceptance
 
     def faults(self) -> Iterator[PartFault]:
         """Yield the faults of the gateway's own parts."""
@@ -94,6 +99,9 @@ class Watched(Protocol):
     @property
     def desired(self) -> Desired | None:
         """The shared state, None without one."""
+
+    @property
+    def durable(self) -> DurableState | None: ...
 
     @property
     def view(self) -> ClusterView: ...
@@ -128,6 +136,9 @@ class ProblemWatch:
 
     `make_bus` returns a connection of its own for reports, which calls its argument with each
     change. It is None without shared state.
+
+    Attributes:
+        on_report: each is called with every report, also with those of this gateway.
     """
 
     def __init__(
@@ -157,6 +168,10 @@ class ProblemWatch:
         self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
         self._figures = gateway.figures()
         self._book = ReportBook()
+        self.on_report: list[Callable[[GatewayReport], None]] = []
+        self._awaited: list[int] = []
+        self._news = asyncio.Event()
+        gateway.acceptance.on_report = self.report_now
         self._due = self._reported_at = 0.0
         self._places: tuple[tuple[str, str], ...] = ()
         self._gone: dict[str, _Unreachable] = {}
@@ -189,7 +204,7 @@ class ProblemWatch:
         await self.usage.stop()
         if self._bus is not None:
             if self._tasks:
-                self._report(leaving=True)
+                self.report_now(leaving=True)
             await self._bus.stop()
 
     # ---- what operators read ----
@@ -206,6 +221,51 @@ class ProblemWatch:
             for report, current in self._book.last(time.monotonic())
         )
         return [(self._made(), True), *others]
+
+    def sharing(self) -> Iterator[tuple[GatewayReport, bool]]:
+        """Yield the last report of each gateway of this shared state, and whether it is recent."""
+        for report, current in ((self._made(), True), *self._book.last(time.monotonic())):
+            if self.shares_state(report):
+                yield report, current
+
+    def shares_state(self, report: GatewayReport) -> bool:
+        """Return whether a gateway has the same shared state. One bus may have several."""
+        bucket = self._gateway.settings.state.bucket
+        return report.revision is not None and report.bucket in (None, bucket)
+
+    def is_outdated(self, report: GatewayReport) -> bool:
+        """See `ReportBook.is_outdated`."""
+        return self._book.is_outdated(report)
+
+    def check_readable(self, desired: Desired, change: StateChange) -> None:
+        """Raise ChangeRefused if a gateway is too old for a change."""
+        check_readable(desired, change, self.sharing())
+
+    async def answers(
+        self, generation: int, seconds: float, earlier: Collection[int] = ()
+    ) -> GatewayAnswers:
+        """Wait until all gateways have answered a generation, at most `seconds` (16.4).
+
+        See `answers_to` for `earlier`.
+        """
+        acceptance = self._gateway.acceptance
+
+        def so_far() -> GatewayAnswers:
+            return answers_to(generation, acceptance.desired.lift, self.sharing(), earlier)
+
+        asked = generation <= max(self._awaited, default=0)
+        self._awaited.append(generation)
+        try:
+            if not asked:
+                acceptance.hurry(generation)
+                self.report_now()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while not so_far().final:
+                        await self._news.wait()
+        finally:
+            self._awaited.remove(generation)
+        return so_far()
 
     @property
     def unreachable(self) -> Mapping[str, Mapping[str, str]]:
@@ -245,6 +305,7 @@ class ProblemWatch:
         await self._follow_zones()
         self._gateway.doubt_access()
         self._figures = self._gateway.figures()
+        self._gateway.acceptance.look(sum(one.restarts.count for one in self._figures.workers))
         now, wall = time.monotonic(), time.time()
         traffic = self._gateway.take_traffic()
         self.requests.add(traffic.wrong)
@@ -274,7 +335,7 @@ class ProblemWatch:
             self._places = places
             # One that nobody can hear yet is told again soon.
             self._due = now + (REPORT_SECONDS if self._bus and self._bus.connected else 0)
-            self._report()
+            self.report_now()
 
     def _is_registered(self, app_id: str) -> bool:
         """Return whether an app is registered, or apps need not be."""
@@ -430,17 +491,29 @@ class ProblemWatch:
             places=() if leaving else self._places,
             tunnelled=self._gateway.tunnels.hosts.served,
             idle=tuple(self._gateway.tunnels.idle()),
+            bucket=self._gateway.settings.state.bucket,
+            reads=FORMS,
+            state=self._gateway.acceptance.report,
+            awaits=max(self._awaited, default=0),
         )
 
     def _on_bus(self, connected: bool) -> None:
         if connected:
-            self._report()
+            self.report_now()
 
-    def _report(self, *, leaving: bool = False) -> None:
+    def report_now(self, *, leaving: bool = False) -> None:
+        """Send this gateway's report to all others."""
         if self._bus is not None:
             self._reported_at = time.monotonic()
-            payload = self._made(leaving=leaving).encode(self._identity)
-            self._bus.publish(subject_of(self._cluster, self._id), payload)
+            report = self._made(leaving=leaving)
+            self._bus.publish(subject_of(self._cluster, self._id), report.encode(self._identity))
+            self._spread(report)
+
+    def _spread(self, report: GatewayReport) -> None:
+        news, self._news = self._news, asyncio.Event()
+        news.set()
+        for listener in self.on_report:
+            listener(report)
 
     def _tell_change(self, data: bytes) -> None:
         if self._bus is not None:
@@ -461,9 +534,14 @@ class ProblemWatch:
             if self._book.take(report, now, wanted):
                 # It waits to hear which hosts should dial it. Many may start together.
                 if now >= self._reported_at + LOOK_SECONDS:
-                    self._report()
+                    self.report_now()
                 else:
                     self._due = 0.0
+            if self.shares_state(report):
+                self._gateway.acceptance.hurry(report.awaits)
+                if report.state is not None and (durable := self._gateway.durable) is not None:
+                    durable.lift(report.state.lift)
+            self._spread(report)
 
     def _keys_of(self, cluster: str) -> Sequence[PublicKey]:
         if cluster == self._cluster:

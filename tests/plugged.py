@@ -67,6 +67,16 @@ class Plugged:
         self.put(app, "/rules", {"plugins": rules} if isinstance(rules, list) else rules)
         return self._cluster.host(script, app)
 
+    def bad_app(self, name: str, **settings: object) -> Host:
+        """Return the host of a new app with a plugin of `BAD`."""
+        file = self.files / f"{name}.py"
+        file.write_text(BAD[name])
+        host = self.app([{"python": {"file": file.name, **settings}}])
+        if not BAD[name]:
+            # Only now, for a gateway refuses rules whose plugin it lacks.
+            file.unlink()
+        return host
+
     def put(self, app: str, path: str, body: object) -> None:
         """Write a record of an app."""
         status, answer = self.gateway.internal(f"/api/v3/apps/{app}{path}", "PUT", body)

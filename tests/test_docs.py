@@ -22,6 +22,8 @@ from pathlib import Path
 import pytest
 
 from smartgw import readiness
+from smartgw.api.changes.document import read_document
+from smartgw.api.forms.changes import ChangeWrite
 from smartgw.bundles.signed import FileFault
 from smartgw.cli import COMMANDS, _parser, main
 from smartgw.config.fields import Settings
@@ -187,13 +189,15 @@ def test_python_in_hosts_runs(tmp_path: Path, text: str) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path) -> None:
-    """11.5, 1.4, 15.1: each TOML block is an enrolment list, rules or a configuration."""
+    """11.5, 1.4, 15.1, 16.2: each TOML block is enrolments, rules, a change or a configuration."""
     for text in blocks(path, "toml"):
         if text.startswith("[[host]]"):
             assert parse_enrolments(text)
         elif text.startswith(("[[routes]]", "[[plugins]]")):
             rules = app_rules.read(tomllib.loads(text))
             assert rules.routes or rules.plugins
+        elif text.startswith(("[apps.", "[[rules.", "delete = ")):
+            assert read_document(ChangeWrite(**tomllib.loads(text))).faults == []
         else:
             Settings.model_validate(tomllib.loads(text))
 

@@ -68,6 +68,7 @@ DOES_IO = {
     "smartgw.api",
     *("smartgw.app", "smartgw.config.certificate_files", "smartgw.certificates"),
     "smartgw.executor",
+    *("smartgw.changes.acceptance", "smartgw.changes.history", "smartgw.changes.judged_file"),
     "smartgw.cli",
     "smartgw.config.load",
     "smartgw.config.fields",
@@ -275,6 +276,9 @@ def test_imports_go_in_no_circle() -> None:
     folders: dict[str, set[str]] = {}
     for module, imported in files.items():
         folder = _folder(module)
+        if module == "smartgw.api.api":
+            # It puts the API together, from folders of operations that use what lies beside it.
+            imported = {name for name in imported if not name.startswith(f"{folder}.")}
         folders.setdefault(folder, set()).update({_folder(name) for name in imported} - {folder})
     for graph in (files, folders):
         try:

@@ -112,11 +112,11 @@ reason."""
 
 
 class BadBody(ApiError):
-    """The refusal of a body with one or more faults. It reports at most `MAX_FAULTS`."""
+    """The refusal of a body with one or more faults. It reports the first `most`."""
 
-    def __init__(self, *faults: Fault) -> None:
+    def __init__(self, *faults: Fault, most: int = MAX_FAULTS) -> None:
         pointer, sentence = faults[0]
-        told = [{"pointer": where, "message": why} for where, why in faults[:MAX_FAULTS]]
+        told = [{"pointer": where, "message": why} for where, why in faults[:most]]
         super().__init__(
             *(400, "bad_body", f"{pointer or 'the body'}: {sentence}"),
             pointer=pointer,

@@ -17,6 +17,10 @@ from smartgw.api.audit import Audit
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.certificates import CertificateControl
 from smartgw.api.changes import ChangesApi
+from smartgw.api.changes.apply import ApplyApi
+from smartgw.api.changes.deletions import Deletions
+from smartgw.api.changes.gateways import GatewaysApi
+from smartgw.api.changes.waits import Waits
 from smartgw.api.control import Control
 from smartgw.api.domains import Domains
 from smartgw.api.explain import Explain
@@ -86,8 +90,12 @@ class Api:
             *domains.for_sessions,
         )
         rules = RulesApi(lambda: gateway.durable, audit, lambda: gateway.settings.plugins.dir)
+        deletions = Deletions(gateway)
+        self._gateways = GatewaysApi(gateway)
+        self._waits = Waits(gateway, audit)
 
         async def app_deleted(app_id: str) -> None:
+            await deletions.check_app(app_id)
             await domains.app_deleted(app_id)
             await rules.app_deleted(app_id)
 
@@ -97,7 +105,6 @@ class Api:
             lambda: gateway.settings.base_domains,
             app_deleted,
             lambda: gateway.tunnels.address,
-            lambda: gateway.settings.apps == "announced",
         )
         zones = ZonesApi(lambda: gateway.dns, audit, lambda: gateway.settings.base_domains)
         self._control: tuple[Bound, ...] = (
@@ -111,6 +118,8 @@ class Api:
             *self._problems.bounds,
             *OverviewApi(gateway).bounds,
             *ChangesApi(gateway).bounds,
+            *ApplyApi(gateway, audit, deletions).bounds,
+            *self._gateways.bounds,
             *Explain(gateway, domains.explain).bounds,
             *UsageApi(lambda: gateway.watch.usage).bounds,
         )
@@ -124,7 +133,7 @@ class Api:
             *(self._internal if internal else ()),
             *(self._control if control else ()),
         )
-        return _described(bounds, internal=internal)
+        return _described([*map(self._waits.around, bounds)], internal=internal)
 
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
@@ -156,6 +165,7 @@ class Api:
 
     def _families(self) -> Iterable[Family]:
         yield from self._problems.families()
+        yield from self._gateways.families()
         yield by_label(
             "smartgw_api_refused_total",
             "Credentials that the API refused.",

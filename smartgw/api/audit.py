@@ -13,12 +13,14 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.api.answers import rfc3339
 from smartgw.callers.tokens import Caller
 from smartgw.problems.changes import ReportedChange
+from smartgw.problems.events import named
+from smartgw.state.durable import authorship
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_LINE: Final = 64 << 10
@@ -27,6 +29,7 @@ _MAX_WAITING: Final = 256
 _TIMEOUT: Final = 2.0
 """Seconds that a change waits for its line. A slower disk writes it later."""
 
+_Lines = Sequence[Mapping[str, Any]]
 _log = logging.getLogger(__name__)
 
 
@@ -51,7 +54,7 @@ class Audit:
         self._on_change = on_change
         self._log = RateLimitedLogger(60.0, _log)
         self._waiting = 0
-        self._lines: queue.SimpleQueue[tuple[bytes, Callable[[str], None]] | None]
+        self._lines: queue.SimpleQueue[tuple[_Lines, Callable[[str], None]] | None]
         self._lines = queue.SimpleQueue()
         # Not of a pool: a sink that takes nothing must hold up neither others nor the end.
         self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
@@ -75,9 +78,31 @@ class Audit:
 
         `before` and `after` are JSON values. Never raises an error of the disk.
         """
-        now = time.time()
+        changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
+        line = self._noted(caller, request_id, action, changed, before, after)
+        await self._wait({**line, **subject, "before": before, "after": after})
+
+    async def note_all(
+        self, caller: Caller, request_id: str, action: str, records: Sequence[Mapping[str, Any]]
+    ) -> None:
+        """Write a line for each record of one change. Each has `record`, `before` and `after`."""
+        before = {one["record"]: one["before"] for one in records}
+        after = {one["record"]: one["after"] for one in records}
+        line = self._noted(caller, request_id, action, named(before), before, after)
+        await self._wait(*({**line, **one, "action": action} for one in records))
+
+    def event(self, action: str, members: Mapping[str, Any]) -> None:
+        """Write a line on what has become of a change, without waiting for the disk."""
+        self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **members})
+
+    def _noted(
+        self, caller: Caller, request_id: str, action: str, changed: str, before: Any, after: Any
+    ) -> dict[str, Any]:
+        """Tell of a change, and return what all of its lines begin with."""
+        now, by = time.time(), authorship()
+        told: dict[str, Any] = {} if by is None else {"generation": by.generation, "note": by.note}
+        told = {name: value for name, value in told.items() if value}
         if self._on_change is not None:
-            changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
             change = ReportedChange(
                 gateway=self._names["gateway"],
                 cluster=self._names["cluster"],
@@ -88,27 +113,30 @@ class Audit:
                 subject=changed[:1000],
                 before=before,
                 after=after,
+                **told,
             )
             self._on_change(change)
-        if self._sink == "off":
-            return
-        line = {
+        return {
             "time": rfc3339(now),
             **self._names,
             "issuer": caller.issuer,
             "subject": caller.subject,
             "request_id": request_id,
             "action": action,
-            **subject,
-            "before": before,
-            "after": after,
+            **told,
         }
-        data = _line(line)
-        if len(data) > MAX_LINE:
-            data = _line({**line, "before": None, "after": None, "cut": True})
+
+    async def _wait(self, *lines: Mapping[str, Any]) -> None:
+        if (written := self._queue(*lines)) is not None:
+            await asyncio.wait((written,), timeout=_TIMEOUT)
+
+    def _queue(self, *lines: Mapping[str, Any]) -> "asyncio.Future[None] | None":
+        """Have lines written. Return what ends then, or None if they will not be."""
+        if self._sink == "off":
+            return None
         if self._waiting >= _MAX_WAITING:
-            self._done("too many wait to be written")
-            return
+            self._done("too many wait to be written", len(lines))
+            return None
         if not self._running:
             self._running = True
             self._thread.start()
@@ -117,7 +145,7 @@ class Audit:
 
         def done(fault: str) -> None:
             self._waiting -= 1
-            self._done(fault)
+            self._done(fault, len(lines))
             if not written.done():
                 written.set_result(None)
 
@@ -126,24 +154,23 @@ class Audit:
         def tell(fault: str) -> None:
             loop.call_soon_threadsafe(done, fault)
 
-        self._lines.put((data, tell))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_TIMEOUT):
-                await written
+        self._lines.put((lines, tell))
+        return written
 
-    def _done(self, fault: str) -> None:
+    def _done(self, fault: str, count: int) -> None:
         if fault:
-            self.lost += 1
+            self.lost += count
             self._log(logging.ERROR, "audit", f"audit: a line is lost: {self._sink}: {fault}")
         else:
-            self.written += 1
+            self.written += count
 
     def _write(self) -> None:
         while (item := self._lines.get()) is not None:
-            data, done = item
+            lines, done = item
             fault = ""
             try:
-                _append(self._sink, data)
+                for line in lines:
+                    _append(self._sink, _line(line))
             except (OSError, ValueError) as error:
                 fault = getattr(error, "strerror", None) or str(error)
             # The loop may have ended meanwhile.
@@ -152,7 +179,10 @@ class Audit:
 
 
 def _line(members: Mapping[str, Any]) -> bytes:
-    return json.dumps(members, separators=(",", ":")).encode() + b"\n"
+    data = json.dumps(members, separators=(",", ":")).encode() + b"\n"
+    if len(data) <= MAX_LINE or "cut" in members:
+        return data
+    return _line({**members, "before": None, "after": None, "cut": True})
 
 
 def _append(sink: str, data: bytes) -> None:

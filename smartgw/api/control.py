@@ -11,7 +11,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import Records, etag_of, updated_at
 from smartgw.api.rights import tenant_named
-from smartgw.callers.terms import OPEN, read_terms, write_terms
+from smartgw.callers.terms import read_terms, write_terms
 from smartgw.routing.policy import write_sticky
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.durable import DurableState
@@ -193,9 +193,8 @@ class Control:
     Args:
         durable: returns the store, or None without one.
         base_domains: returns the domains below which apps have their labels.
-        before_deletion: called with the id of an app before it is deleted.
+        before_deletion: called with the id of an app before it is deleted. It may refuse.
         dialled: returns the URL at which hosts dial the gateway, and the key to pin there.
-        unregistered: returns whether apps without a record are served.
     """
 
     def __init__(
@@ -205,7 +204,6 @@ class Control:
         base_domains: Callable[[], tuple[str, ...]],
         before_deletion: Callable[[str], Awaitable[None]],
         dialled: Callable[[], tuple[str, str | None]],
-        unregistered: Callable[[], bool],
     ) -> None:
         self._base_domains = base_domains
         self._before_deletion = before_deletion
@@ -217,7 +215,6 @@ class Control:
             durable, audit, RecordKind.TOKENS, "enrolment_token", self._token_json
         )
         self._dialled = dialled
-        self._unregistered = unregistered
         self._durable = durable
         self.bounds: tuple[Bound, ...] = (
             (LIST_APPS, self._list_apps),
@@ -251,28 +248,7 @@ class Control:
     async def _put_app(self, call: Call) -> Reply:
         app_id = _app_id(call)
         wanted: models.AppWrite = call.body
-        sticky = wanted.sticky
-        try:
-            terms = read_terms(wanted.model_dump(exclude_unset=True))
-        except ValueError as error:
-            member, _, text = str(error).partition(": ")
-            raise BadBody((f"/{member}", text)) from None
-        app = register(
-            app_id=app_id,
-            label=wanted.label,
-            hostnames=wanted.hostnames,
-            state=wanted.state,
-            origins=wanted.origins,
-            own_cors=wanted.own_cors,
-            limit=wanted.limit,
-            labels=wanted.labels,
-            head=wanted.deadlines.head,
-            gap=wanted.deadlines.gap,
-            sticky=sticky.model_dump() if isinstance(sticky, models.Model) else sticky,
-            plain_http=wanted.plain_http,
-            tenant=wanted.tenant,
-            terms=terms,
-        )
+        app = app_of(app_id, wanted)
 
         def place(name: str) -> str:
             names = wanted.hostnames
@@ -283,25 +259,8 @@ class Control:
 
     async def _delete_app(self, call: Call) -> Reply:
         app_id = _app_id(call)
-
-        async def before_it() -> None:
-            if self._unregistered() and self._is_closed(app_id):
-                message = (
-                    f"without its record, app {app_id} is open to everybody; retire it, or write "
-                    'it with "callers": ["anyone"] first'
-                )
-                raise ApiError(409, "would_open", message)
-            await self._before_deletion(app_id)
-
+        before_it = partial(self._before_deletion, app_id)
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it)
-
-    def _is_closed(self, app_id: str) -> bool:
-        """Return whether an app is not for everybody. One that cannot be read may be such."""
-        durable = self._durable()
-        found = durable and durable.desired.records.get(app_key(app_id))
-        if not isinstance(found, Stored):
-            return found is not None
-        return isinstance(found.record, App) and (found.record.terms or OPEN).closed
 
     def _app_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
         app = stored.record
@@ -346,10 +305,7 @@ class Control:
 
     async def _put_enrolment(self, call: Call) -> Reply:
         cluster, host_id = _host(call)
-        wanted: models.EnrolmentWrite = call.body
-        key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
-        expires = None if wanted.expires is None else models.unix_of(wanted.expires)
-        enrolment = Enrolment(host_id, key, cluster, apps, expires)
+        enrolment = enrolment_of(cluster, host_id, call.body)
         subject = {"cluster": cluster, "host_id": host_id}
         return await self._enrolments.put(call, enrolment, subject)
 
@@ -409,6 +365,39 @@ class Control:
             "etag": etag_of(stored),
             "updated_at": updated_at(stored),
         }
+
+
+def app_of(app_id: str, wanted: models.AppWrite) -> App:
+    """Return the record of an app. Raises BadBody."""
+    sticky = wanted.sticky
+    try:
+        terms = read_terms(wanted.model_dump(exclude_unset=True))
+    except ValueError as error:
+        member, _, text = str(error).partition(": ")
+        raise BadBody((f"/{member}", text)) from None
+    return register(
+        app_id=app_id,
+        label=wanted.label,
+        hostnames=wanted.hostnames,
+        state=wanted.state,
+        origins=wanted.origins,
+        own_cors=wanted.own_cors,
+        limit=wanted.limit,
+        labels=wanted.labels,
+        head=wanted.deadlines.head,
+        gap=wanted.deadlines.gap,
+        sticky=sticky.model_dump() if isinstance(sticky, models.Model) else sticky,
+        plain_http=wanted.plain_http,
+        tenant=wanted.tenant,
+        terms=terms,
+    )
+
+
+def enrolment_of(cluster: str, host_id: str, wanted: models.EnrolmentWrite) -> Enrolment:
+    """Return the record of an enrolment."""
+    key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
+    expires = None if wanted.expires is None else models.unix_of(wanted.expires)
+    return Enrolment(host_id, key, cluster, apps, expires)
 
 
 def _app_id(call: Call) -> str:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
+from smartgw.api.forms.changes import MAX_WAIT, AwaitedWrite
 from smartgw.api.models import Error
 from smartgw.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
 
@@ -23,6 +24,7 @@ _TAGS: Final = {
     "dns": "Answers from our own zones.",
     "zones": "What is in our zones.",
     "certificates": "What the gateways order for HTTPS.",
+    "changes": "Many records as one, and which gateways have them.",
     "gateway": "This gateway.",
 }
 _TEXT: Final = """\
@@ -98,6 +100,12 @@ _PARAMETERS: Final[Mapping[str, dict[str, Any]]] = {
         "example": "4f1c9ab2d7e0",
     },
 }
+_WAIT: Final = {
+    "name": "wait",
+    "in": "query",
+    "description": "Seconds to wait for the answers of all gateways, which the response then has.",
+    "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT},
+}
 _ETAG: Final = {"description": "Which state of the resource this is.", "schema": {"type": "string"}}
 
 
@@ -143,6 +151,8 @@ def _operation(operation: Operation, internal: bool) -> dict[str, Any]:
         described |= {"x-right": operation.needs.value, "x-about": operation.concerns.value}
     if operation.versioned:
         described["parameters"] += _conditions(operation.method)
+    if operation.writes:
+        described["parameters"].append(_WAIT)
     if not described["parameters"]:
         del described["parameters"]
     if operation.body is not None:
@@ -178,6 +188,10 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
         yield ResponseSpec(403, "The token, or its tenant, has no right to this.", Error)
     if internal:
         yield ResponseSpec(403, "From a web page, or under a foreign name.", Error)
+    if operation.writes:
+        yield ResponseSpec(409, "The change is not allowed now.", Error)
+        if operation.outcomes[0].status == 204:
+            yield ResponseSpec(200, "With `wait`: the answers of the gateways.", AwaitedWrite)
     if operation.parameters or operation.concerns is About.TENANTS:
         yield ResponseSpec(404, "There is no such thing.", Error)
     if operation.versioned:
@@ -196,7 +210,9 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
 def _response(operation: Operation, outcome: ResponseSpec, first: int) -> dict[str, Any]:
     described: dict[str, Any] = {"description": outcome.text}
     if outcome.model is not None:
-        schema = {"$ref": _REF.format(model=outcome.model.__name__)}
+        schema: dict[str, Any] = {"$ref": _REF.format(model=outcome.model.__name__)}
+        if operation.writes and outcome.status < 300 and outcome.model is not AwaitedWrite:
+            schema = {"anyOf": [schema, {"$ref": _REF.format(model=AwaitedWrite.__name__)}]}
         described["content"] = {"application/json": {"schema": schema}}
         example = _example(outcome.model)
         if example and outcome.model is not Error:
@@ -288,6 +304,8 @@ def _schemas(operations: Iterable[Operation]) -> dict[str, Any]:
     models: set[type[BaseModel]] = {Error}
     for operation in operations:
         models.update(outcome.model for outcome in operation.outcomes if outcome.model)
+        if operation.writes:
+            models.add(AwaitedWrite)
         if operation.body is not None:
             models.add(operation.body)
     ordered = sorted(models, key=lambda model: model.__name__)

@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
@@ -37,6 +37,10 @@ _SLOWEST: Final = 256 << 10
 _REFUSED_AFTER: Final = 0.005
 """Seconds from the request head to its 401, longer than any check of a credential."""
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
+_STATELESS: Final = frozenset(("gateway", "hosts", "dns", "certificates"))
+"""Tags of the operations that never write the shared state."""
+
+M = TypeVar("M", bound=BaseModel)
 
 
 class Access(StrEnum):
@@ -118,6 +122,13 @@ class Operation:
     def parameters(self) -> tuple[str, ...]:
         """The names of the path's parameters."""
         return tuple(re.findall(r"{(\w+)}", self.path))
+
+    @property
+    def writes(self) -> bool:
+        """Whether it may write the shared state, and so takes the parameter `wait`."""
+        return (
+            self.method != "GET" and self.access is not Access.OPEN and self.tag not in _STATELESS
+        )
 
     @property
     def pattern(self) -> re.Pattern[str]:
@@ -339,6 +350,8 @@ def arguments(
 ) -> tuple[Mapping[str, str], BaseModel | None]:
     """Return the parameters in a raw path and its raw query. Raises ApiError."""
     asked = None
+    if operation.writes:
+        query = "&".join(part for part in query.split("&") if not part.startswith("wait="))
     if operation.query is not None:
         asked = _query(operation.query, query)
     else:
@@ -433,14 +446,20 @@ async def _body(model: type[BaseModel], request: web.Request) -> BaseModel:
     data = await _read(request, MAX_BODY)
     try:
         parse_object(data)
-        return model.model_validate_json(data, strict=True)
-    except ValidationError as error:
-        found = error.errors(include_url=False)
-        raise BadBody(*((_pointer(fault["loc"]), _sentence(fault)) for fault in found)) from None
+        return validated(model, data)
     except ValueError as error:
         raise ApiError(
             400, "bad_body", f"the body is no JSON object: {error}", pointer=""
         ) from None
+
+
+def validated(model: type[M], data: bytes) -> M:
+    """Return the model in some JSON. Raises BadBody with all faults."""
+    try:
+        return model.model_validate_json(data, strict=True)
+    except ValidationError as error:
+        found = error.errors(include_url=False)
+        raise BadBody(*((json_pointer(one["loc"]), _sentence(one)) for one in found)) from None
 
 
 async def _bytes(media_types: Sequence[str], most: int, request: web.Request) -> bytes:
@@ -467,7 +486,7 @@ async def _read(request: web.Request, most: int) -> bytes:
     return bytes(data)
 
 
-def _pointer(location: Sequence[int | str]) -> str:
+def json_pointer(location: Sequence[int | str]) -> str:
     """Return a JSON pointer (RFC 6901)."""
     if len(location) > 2 and location[-1] == "[key]":
         # The name of a member is wrong, and that is where it stands.

@@ -24,7 +24,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.operations import Call, Reply
 from smartgw.api.rights import unknown
 from smartgw.state.desired import Desired, Skipped, Stored
-from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable
+from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable, note_standing
 from smartgw.state.records import MAX_BYTES, Record, RecordKind, encode, key_of
 from smartgw.state.tenants.ownership import tenants_of
 
@@ -156,6 +156,7 @@ class Records:
             before = _readable(found)
             self._check(match, none_match, before)
             if before is not None and before.record == record:
+                note_standing(durable.desired, (key,))
                 return self._written(durable, before, 200)
             try:
                 after = await durable.write(record, 0 if found is None else found.revision)
@@ -163,7 +164,7 @@ class Records:
                 await self._again(match or none_match, durable, key, conflict, attempt)
                 continue
             except NameTaken as error:
-                raise _taken(call, durable.desired, error, place(error.name)) from None
+                raise name_taken(call, durable.desired, error, place(error.name)) from None
             except StateUnavailable as error:
                 raise not_stored(error) from None
             done = action or ("create" if before is None else "replace")
@@ -405,7 +406,8 @@ def tags_of(call: Call, name: str) -> Tags | None:
         raise ApiError(400, "bad_parameter", f"{name}: {error}", parameter=name) from None
 
 
-def _taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
+def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
+    """Return the error for a name that is not free. `place` is its JSON pointer."""
     seen = error.holder is not None and call.sees(desired.tenant_of(error.holder))
     holder = {"holder": error.holder} if seen else {}
     more = {"name": error.name, **holder}

@@ -24,6 +24,7 @@ from smartgw.cli.endpoint import (
 )
 from smartgw.cli.layout import beside, listing, plural, tell
 from smartgw.cli.parser import argument
+from smartgw.cli.waiting import WAIT, conclude, patient
 from smartgw.routing.policy import read_sticky
 
 HELP = "register apps; suspend, retire, list and change them"
@@ -81,11 +82,12 @@ def run(args: argparse.Namespace) -> int:
         lines = (*_members(app), *_rules(args.app, ruled), *traffic.described(found))
         tell({**app, "traffic": found}, lines, as_json=args.json)
         return name_silent("apps", found)
+    gateways, query = patient(args)
     if args.action == "delete":
-        known.found(gateways, args.app, ask_any(gateways, "DELETE", path)[1], (204,))
-        tell({"deleted": args.app}, [f"{args.app} is forgotten"], as_json=args.json)
-        return 0
-    return _change(gateways, args)
+        answer = ask_any(gateways, "DELETE", path + query)[1]
+        answers = known.found(gateways, args.app, answer, (200, 204)) or {}
+        return conclude(args, {"deleted": args.app, **answers}, [f"{args.app} is forgotten"])
+    return _change(gateways, query, args)
 
 
 def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
@@ -141,6 +143,7 @@ def change(
     gateways: Sequence[ApiEndpoint],
     app_id: str,
     changed: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+    query: str = "",
 ) -> ApiAnswer:
     """Read an app, change it and write it back, unless someone else has changed it meanwhile.
 
@@ -153,10 +156,10 @@ def change(
     wanted = {name: before[name] for name in MEMBERS if name in before}
     wanted |= changed(before)
     condition = {"If-None-Match": "*"} if new else {"If-Match": str(read.etag)}
-    return ask_any([where], "PUT", path, wanted, condition)[1]
+    return ask_any([where], "PUT", path + query, wanted, condition)[1]
 
 
-def _change(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespace) -> int:
     def changed(before: Mapping[str, Any]) -> Mapping[str, Any]:
         if not before and args.action != "set":
             meant = known.suggestion(args.app, known.names(gateways, "unknown_app"))
@@ -170,12 +173,11 @@ def _change(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
             wanted["deadlines"] = before.get("deadlines", {}) | seconds
         return wanted
 
-    answer = change(gateways, args.app, changed)
+    answer = change(gateways, args.app, changed, query)
     app = done(answer, (200, 201))
     names = ", ".join(app["served"]) or "no hostname"
     what = "registered" if answer.status == 201 else "is"
-    tell(app, [f"{args.app} {what} {app['state']}, served as {names}"], as_json=args.json)
-    return 0
+    return conclude(args, app, [f"{args.app} {what} {app['state']}, served as {names}"])
 
 
 def _named(args: argparse.Namespace) -> dict[str, Any]:
@@ -264,13 +266,14 @@ ACTIONS = {
         argument("--state", choices=tuple(_STATES.values()), help="only those in it"),
     ),
     "show": action("one app, its traffic and what went wrong", _APP),
-    "suspend": action("answer 503 app_suspended for it", _APP),
-    "retire": action("answer 503 app_retired for it", _APP),
-    "resume": action("serve it again", _APP),
-    "delete": action("forget what was decided about it", _APP),
+    "suspend": action("answer 503 app_suspended for it", _APP, *WAIT),
+    "retire": action("answer 503 app_retired for it", _APP, *WAIT),
+    "resume": action("serve it again", _APP, *WAIT),
+    "delete": action("forget what was decided about it", _APP, *WAIT),
     "set": action(
         "register an app, or change it",
         _APP,
+        *WAIT,
         argument("--label", help='its label below the base domains; "" for the default'),
         argument("--hostnames", nargs="*", metavar="NAME", help="exact hostnames besides"),
         argument(

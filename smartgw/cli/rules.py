@@ -2,8 +2,6 @@
 
 import argparse
 import json
-import sys
-import tomllib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -12,9 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from smartgw.cli import CommandError, known
-from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done, endpoints
+from smartgw.cli.change_files import read_file
+from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done
 from smartgw.cli.layout import listing, plural, tell
 from smartgw.cli.parser import argument
+from smartgw.cli.waiting import WAIT, conclude, patient
 
 if TYPE_CHECKING:
     from smartgw.rules.table import RouteTable
@@ -45,6 +45,7 @@ ARGUMENTS = (
     argument("--try", metavar="FILE", dest="trial", help="say what these rules would change"),
     argument("--log", metavar="FILE", type=Path, help="the access log that --try looks at"),
     argument("--remove", action="store_true", help="remove all rules of the app"),
+    *WAIT,
     *GATEWAY,
 )
 
@@ -55,23 +56,27 @@ def run(args: argparse.Namespace) -> int:
     if args.log and not args.trial:
         args.usage_error("--log needs --try FILE")
     if args.trial:
-        _try(args, _table(args.app, _document(args.trial)))
+        _try(args, _table(args.app, read_file(args.trial)))
         return 0
-    gateways = endpoints(args)
+    gateways, query = patient(args)
     path = f"/api/v3/apps/{quote(args.app, safe='')}/rules"
     if args.remove:
-        answer = ask_any(gateways, "DELETE", path)[1]
-        done(answer, (204, 404))
-        tell({"removed": args.app}, [f"{args.app} has no rules"], as_json=args.json)
-    elif args.file:
-        body = json.dumps(_document(args.file), default=str).encode()
-        answer = ask_any(gateways, "PUT", path, body, {"Content-Type": "application/json"})[1]
+        answer = ask_any(gateways, "DELETE", path + query)[1]
+        answers = None if answer.status == 404 else done(answer, (200, 204))
+        return conclude(
+            args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
+        )
+    if args.file:
+        body = json.dumps(read_file(args.file), default=str).encode()
+        answer = ask_any(gateways, "PUT", path + query, body, {"Content-Type": "application/json"})[
+            1
+        ]
         written = known.found(gateways, args.app, answer, (200, 201))
         advice = [f"note: {each['message']}" for each in written["advice"]]
-        tell(written, [f"the rules of {args.app} are in force", *advice], as_json=args.json)
-    else:
-        value = _current(gateways, path)
-        tell(value, _order(_table(args.app, value)), as_json=args.json)
+        become = "stored" if query or advice else "in force"
+        return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
+    value = _current(gateways, path)
+    tell(value, _order(_table(args.app, value)), as_json=args.json)
     return 0
 
 
@@ -80,17 +85,6 @@ def _current(gateways: Sequence[ApiEndpoint], path: str) -> dict[str, Any]:
     answer = ask_any(gateways, "GET", path)[1]
     value: dict[str, Any] = {} if answer.status == 404 else done(answer)
     return value
-
-
-def _document(name: str) -> Any:
-    """Return the value of a file with rules. Raises CommandError."""
-    try:
-        if name == "-":
-            return json.load(sys.stdin)
-        text = Path(name).read_text()
-        return tomllib.loads(text) if name.endswith(".toml") else json.loads(text)
-    except (OSError, ValueError) as error:
-        raise CommandError(f"{name}: {error}") from None
 
 
 def _table(app: str, value: Any) -> "RouteTable":

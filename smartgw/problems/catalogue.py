@@ -134,6 +134,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "They are ignored.",
         "The log of the gateway names the hosts. Restrict access to the bus.",
     ),
+    ProblemId.CHANGE_REFUSED: _Text(
+        WARNING,
+        "{gateway} refuses generation {generation}: {reason}.",
+        "It serves the apps of that change as before, unlike other gateways.",
+        "smartgw gateways says why. To undo the change: smartgw rollback {generation}",
+    ),
     ProblemId.GATEWAY_OUTDATED: _Text(
         WARNING,
         "{gateway} of {cluster} has an old state: revision {revision}, not {wanted}.",

@@ -29,6 +29,7 @@ class ReportedChange(Reported):
         subject: the ids of what was changed.
         before, after: JSON values without secrets, as in the audit log.
         cut: they were too large to be kept.
+        generation: None if it did not write the shared state.
     """
 
     gateway: Name
@@ -41,6 +42,8 @@ class ReportedChange(Reported):
     before: Any = None
     after: Any = None
     cut: bool = False
+    generation: int | None = None
+    note: Name = ""
 
     def encode(self) -> bytes:
         """Return it as JSON, without `before` and `after` if it is too large for a message."""
@@ -90,6 +93,15 @@ class ChangeLog:
         what = f"{change.action} by {change.author} at {change.gateway}"
         self.events.note(EventKind.ELSEWHERE, change.subject, what)
 
+    def add_past(self, changes: Sequence[ReportedChange]) -> None:
+        """Add those of some earlier changes that were not heard of."""
+        known = {change.request_id for _, change in self._kept}
+        missed = ((len(one.encode()), one) for one in changes if one.request_id not in known)
+        merged = sorted((*missed, *self._kept), key=lambda pair: pair[1].time)
+        self._kept, self._size = deque(), 0
+        for size, change in merged:
+            self._keep(change, size)
+
     def _keep(self, change: ReportedChange, size: int) -> None:
         self._kept.append((size, change))
         self._size += size
@@ -102,7 +114,8 @@ class ChangeLog:
         found = [
             change
             for _, change in reversed(self._kept)
-            if sought in f"{change.subject} {change.action} {change.author}".casefold()
+            if sought
+            in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
         ]
         return [*islice(found, most)], len(found)
 

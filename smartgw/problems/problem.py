@@ -21,6 +21,7 @@ class ProblemId(StrEnum):
     CERTIFICATE_MISSING = "certificate_missing"
     CLIENTS_LIMITED = "clients_limited"
     CLOCK_SKEW = "clock_skew"
+    CHANGE_REFUSED = "change_refused"
     CLUSTER_UNREACHABLE = "cluster_unreachable"
     CONFIG_REJECTED = "config_rejected"
     DIRECTORY_DOWN = "directory_down"

@@ -36,11 +36,13 @@ FORGOTTEN: Final = 3600.0
 MAX_BYTES: Final = 60_000
 """Below the `max_payload` of infra/nats/nats.conf, with the signature."""
 MAX_GATEWAYS: Final = 1000
+MAX_REFUSALS: Final = 32
 MAX_IDLE: Final = 100
 """Hosts that a report names whose ephemeral enrolments may end."""
 
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=256)]
+Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 Moment = Annotated[float, Field(ge=0, lt=253_402_300_800)]
 """Unix seconds before the year 10000, which no calendar here knows."""
 
@@ -88,6 +90,51 @@ class ReportedProblem(Reported):
         )
 
 
+class ReportedRefusal(Reported):
+    """A NACK of one generation, or of all from `since` up to it. `detail` may name an app."""
+
+    generation: Count
+    reason: Name
+    detail: Name
+    since: Count | None = None
+
+
+class StateReport(Reported):
+    """What a gateway has made of the shared state (16.4).
+
+    Attributes:
+        generation: all changes up to this one are in force.
+        version: that of the records in force.
+        wanted_generation, wanted_version: those of the shared state.
+        last_good_version: the last one of which it refused nothing.
+        lift: see `Desired.generation`.
+        counts: the numbers of records in force, by kind.
+        refused: the newest first.
+    """
+
+    generation: Count
+    version: Name
+    wanted_generation: Count
+    wanted_version: Name
+    last_good_version: Name | None = None
+    lift: Count = 0
+    counts: Mapping[Name, int] = {}
+    refused: Annotated[tuple[ReportedRefusal, ...], Field(max_length=MAX_REFUSALS)] = ()
+
+    @property
+    def answered(self) -> int:
+        """Each change up to this generation is refused, or on disk and in all processes."""
+        return self.wanted_generation
+
+    def refusal(self, *generations: int) -> ReportedRefusal | None:
+        """Return why one of some generations is not acknowledged, or None."""
+        for one in self.refused:
+            covered = range(one.since or one.generation, one.generation + 1)
+            if any(generation in covered for generation in generations):
+                return one
+        return None
+
+
 class GatewayReport(Reported):
     """The report of one gateway.
 
@@ -99,6 +146,10 @@ class GatewayReport(Reported):
         places: the processes that need tunnels (13.6), each with its id and URL.
         tunnelled: number of hosts that have tunnels to it.
         idle: hosts of ephemeral tokens that have had no tunnel to it for long (13.5).
+        bucket, reads: the name of its shared state, and the highest form that it reads of each
+            kind of record. None: its version does not tell.
+        state: None until it has a state in force, and from such a version.
+        awaits: the generation for whose answers it waits, or 0.
     """
 
     gateway: Name
@@ -112,6 +163,21 @@ class GatewayReport(Reported):
     places: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()
     tunnelled: int = 0
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
+    bucket: Name | None = None
+    reads: Mapping[Name, int] | None = None
+    state: StateReport | None = None
+    awaits: Count = 0
+
+    @property
+    def name(self) -> str:
+        """`cluster/gateway`."""
+        return f"{self.cluster}/{self.gateway}"
+
+    def answered(self, lift: int) -> int | None:
+        """See `StateReport.answered`. Older versions tell a revision, to which `lift` is added."""
+        if self.state is not None:
+            return self.state.answered
+        return self.revision + lift if self.reads is None and self.revision is not None else None
 
     def encode(self, identity: Identity | None) -> bytes:
         """Return the message: a signature by the cluster's key, or zeros without one, then JSON.
@@ -119,7 +185,7 @@ class GatewayReport(Reported):
         Problems are left out from the end until it fits.
         """
         report = self
-        while len(data := report.model_dump_json().encode()) > MAX_BYTES:
+        while len(data := report.model_dump_json().encode()) > MAX_BYTES and report.problems:
             fewer = report.problems[: len(report.problems) // 2]
             report = report.model_copy(update={"problems": fewer})
         return signed(CONTEXT, data, identity)
@@ -229,6 +295,13 @@ class ReportBook:
     def gateways(self, cluster: str) -> Iterator[Subject]:
         """Yield the known gateways of a cluster."""
         return (gateway_subject(*key) for key in self._heard if key[0] == cluster)
+
+    def is_outdated(self, report: GatewayReport) -> bool:
+        """Return whether a gateway does not follow the shared state, as it or its reports tell."""
+        heard = self._heard.get((report.cluster, report.gateway))
+        own = (one for one in report.problems if one.name == report.name and one.ended is None)
+        told = any(one.id == ProblemId.GATEWAY_OUTDATED for one in own)
+        return told or (heard is not None and heard.outdated)
 
     def outdated(self, now: float) -> Iterator[PartFault]:
         """Yield a fault for each gateway that does not follow the shared state."""

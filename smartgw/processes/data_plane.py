@@ -60,6 +60,8 @@ if TYPE_CHECKING:
     from smartgw_certs.choice import Certificate
     from smartgw_certs.pending import PendingOrder
 
+POLL_SECONDS = 0.005
+"""Between two looks whether a change has come into force."""
 Endpoints = frozenset[tuple[str, int]]
 
 _SLICE, _FIRST_SLICE = 0.001, 0.01
@@ -148,6 +150,7 @@ class LocalDataPlane:
         self._apps: Collection[str] = ()
         self._complete = False
         self._listeners = listeners
+        self._platform = self._proxy.filters.platform
         self._bound(settings)
         self._publish(self._table.snapshot)
 
@@ -257,6 +260,11 @@ class LocalDataPlane:
         """Whether all known registered apps are in the routing table."""
         return self._settled and self._registering is None
 
+    async def in_force(self) -> None:
+        """Wait until requests go by all that was registered so far."""
+        while not self.settled:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
     def write_out(self) -> None:
         """Flush all pending writes before other work."""
         self._proxy.flush_queue.end()
@@ -327,7 +335,7 @@ class LocalDataPlane:
         known: list[AppUpdate | DomainUpdate] = []
         for update in updates:
             if isinstance(update, PlatformUpdate):
-                self._proxy.filters.platform = platform_plugins(update.rules)
+                self._platform = platform_plugins(update.rules)
             else:
                 known.append(ruled(update) if isinstance(update, AppUpdate) else update)
         self._table.register(known, gone)
@@ -394,6 +402,7 @@ class LocalDataPlane:
     def publish_apps(self) -> None:
         """Apply all steps. The shared state is known from now on."""
         self._settled = True
+        self._proxy.filters.platform = self._platform
         snapshot = self._table.publish()
         replaced, self._table.replaced = self._table.replaced, []
         memory.let_go(replaced)

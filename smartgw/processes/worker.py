@@ -121,7 +121,7 @@ class Worker:
                 data_plane.declare(frozenset(self._apps), message["complete"])
             case "certificates":
                 data_plane.certify(message["records"], message["changes"])
-            case "certified":
+            case "certified" | "confirm":
                 # All that came before is in force.
                 self._send(message)
             case "clusters":

@@ -6,14 +6,15 @@ It also adds up their counters.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smartgw.config.load import Settings
 from smartgw.listeners import ListeningSocket
 from smartgw.problems.counts import TrafficCounts
-from smartgw.processes.data_plane import Endpoints
+from smartgw.problems.problem import PartFault, ProblemId, Severity
+from smartgw.processes.data_plane import POLL_SECONDS, Endpoints
 from smartgw.processes.drain import DrainStep
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.worker_slot import WorkerConfig, WorkerSlot
@@ -168,6 +169,22 @@ class WorkerPool:
             slot.order(step)
 
     # ---- what they say ----
+
+    async def in_force(self) -> None:
+        """Wait until all workers go by what they were sent so far."""
+        for slot in self.slots:
+            slot.changed("confirm")
+        asked = [(slot, slot.state_changes) for slot in self.slots]
+        while not all(slot.confirmed(change) for slot, change in asked):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault unless all workers serve."""
+        serving = sum(slot.serving.is_set() for slot in self.slots)
+        if serving < len(self.slots):
+            facts = {"serving": serving, "all": len(self.slots)}
+            severity = None if serving else Severity.CRITICAL
+            yield PartFault(ProblemId.WORKER_CRASHING, facts, severity=severity)
 
     async def refresh(self) -> None:
         """Get the present counters of each worker. Without an answer, the last report counts."""

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-UpdateKind = Literal["hosts", "registered", "certificates", "apps", "clusters", "keys"]
+UpdateKind = Literal["hosts", "registered", "certificates", "apps", "clusters", "keys", "confirm"]
 FIRST_SECONDS = 0.25
 MOST_SECONDS = 10.0
 CALM_SECONDS = 10.0
@@ -207,6 +207,7 @@ class WorkerSlot:
         self._due: dict[UpdateKind, dict[str, None]] = {}
         self.registered_told = True
         self.certificate_changes = self._certified = 0
+        self.state_changes = self._confirmed = 0
         self._told: frozenset[str] = frozenset()
         self._told_all = self._resume_due = False
         self._wake = asyncio.Event()
@@ -265,7 +266,12 @@ class WorkerSlot:
             self._due.setdefault(kind, {}).update(dict.fromkeys(names))
             self.registered_told = self.registered_told and kind != "registered"
             self.certificate_changes += kind == "certificates"
+            self.state_changes += kind == "confirm"
             self._wake.set()
+
+    def confirmed(self, change: int) -> bool:
+        """Whether the worker has all that was sent before this "confirm", or there is no worker."""
+        return self._confirmed >= change or self._channel is None
 
     def certified(self, change: int) -> bool:
         """Whether the worker has the orders of this change, or accepts no clients yet."""
@@ -415,7 +421,8 @@ class WorkerSlot:
         setup = self._setup
         while self._due:
             due, self._due = self._due, {}
-            change = self.certificate_changes
+            # A later state may have other parts of a change than the names that are due (16.2).
+            change, asked, desired = self.certificate_changes, self.state_changes, setup.desired
             if "certificates" in due and setup.records is not None:
                 orders = {key: setup.orders.get(key) for key in due["certificates"]}
                 channel.send({"type": "certificates", "records": setup.records, "changes": orders})
@@ -424,16 +431,18 @@ class WorkerSlot:
             if "clusters" in due:
                 await _send_all(channel, [{"type": "clusters", "view": setup.view}])
             await _send_all(channel, hosts_messages(due.get("hosts", ()), setup.hosts))
-            if "keys" in due and setup.desired is not None:
+            if "keys" in due and desired is not None:
                 # Before the apps that ask for them.
-                await _send_all(channel, keys_messages(due["keys"], setup.desired))
-            if "registered" in due and setup.desired is not None:
-                await _send_all(channel, registered_messages(due["registered"], setup.desired))
+                await _send_all(channel, keys_messages(due["keys"], desired))
+            if "registered" in due and desired is not None:
+                await _send_all(channel, registered_messages(due["registered"], desired))
                 self.registered_told = "registered" not in self._due
             if "apps" in due:
                 apps, complete = setup.apps, setup.complete
                 await _send_all(channel, apps_messages(apps, self._told, complete))
                 self._told = apps
+            if self._confirmed < asked:
+                channel.send({"type": "confirm", "change": asked})
 
     def _heard(self, message: Message) -> None:
         self._silence.heard()
@@ -442,6 +451,8 @@ class WorkerSlot:
                 self.serving.set()
             case "certified":
                 self._certified = message["change"]
+            case "confirm":
+                self._confirmed = message["change"]
             case "explained":
                 self._explained(message["number"], message["answer"])
             case "suspect":

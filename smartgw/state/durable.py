@@ -3,7 +3,7 @@
 `store.py` implements it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -26,6 +26,7 @@ class Authorship:
     Attributes:
         gateway: where it was made, as `cluster/gateway`.
         generation: that of its last change so far, 0 before any.
+        standing: the generations of the records that were already as it wants them.
         ended: the call is over. Tasks that it has started write in nobody's name.
     """
 
@@ -34,6 +35,7 @@ class Authorship:
     gateway: str
     note: str = ""
     generation: int = 0
+    standing: frozenset[int] = frozenset()
     ended: bool = False
 
 
@@ -44,6 +46,13 @@ def authorship() -> Authorship | None:
     """Return the call of the API that is being answered, or None in the background."""
     found = AUTHORSHIP.get()
     return None if found is None or found.ended else found
+
+
+def note_standing(desired: Desired, keys: Iterable[str]) -> None:
+    """Tell the present call that records need no write. A gateway may still refuse them."""
+    if (by := authorship()) is not None:
+        found = filter(None, map(desired.stored, keys))
+        by.standing |= {stored.revision + desired.lift for stored in found}
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +152,10 @@ class DurableState(Protocol):
         """The maximum age of `desired` in seconds: 0 while the store is followed, None before the
         first read.
         """
+        ...
+
+    def lift(self, lift: int) -> None:
+        """Count generations as another gateway does. See `Desired.generation`."""
         ...
 
     async def look(self) -> None:

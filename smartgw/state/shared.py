@@ -88,6 +88,11 @@ class SharedState:
         if self._kept is not None:
             await self._kept.stop()
 
+    async def on_disk(self) -> None:
+        """Raise OSError if the state cannot be kept in `state.dir`."""
+        if self._kept is not None and self._kept.fault:
+            raise OSError(self._kept.fault)
+
     def reload(self, settings: Settings) -> None:
         """Apply changed base domains and gateway hostnames to new claims."""
         self.store.reserved = reserved(settings)

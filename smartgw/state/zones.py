@@ -148,6 +148,11 @@ class Zones:
             self._moved.clear()
             await self._moved.wait()
 
+    async def in_force(self) -> None:
+        """Wait until the zones that have changed so far are in force, or have failed."""
+        for origin in (*self._due, *self._made, *self._large):
+            await self.reach(origin, 0)
+
     # ---- making ----
 
     async def _run(self) -> None:

@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from tests.gateway import Host
 from tests.plugged import BAD, Plugged
@@ -59,10 +58,7 @@ def main(count: int, names: Sequence[str]) -> int:
         quiet = plugged.app([])
         usual = beside(plugged, quiet, plugged.app([{"respond": {}}]), count)[2]
         for name in names:
-            if text := BAD[name]:
-                (plugged.files / f"{name}.py").write_text(text)
-            entry: dict[str, Any] = {"python": {"file": f"{name}.py"}}
-            host = plugged.app([entry])
+            host = plugged.bad_app(name)
             statuses, failed, p99 = beside(plugged, quiet, host, count)
             wrong = len(host.upstream.requests) + sum(status != 503 for status in statuses)
             past, failures = past + wrong, failures + failed

@@ -1,5 +1,7 @@
 """The API's operations on the last changes of all gateways (contract 17.15)."""
 
+import asyncio
+import contextlib
 from typing import Any
 
 from pydantic import Field
@@ -8,7 +10,12 @@ from smartgw.api import models
 from smartgw.api.answers import ApiError, rfc3339
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.changes.history import last_changes
 from smartgw.problems.changes import ReportedChange
+from smartgw.state.durable import DurableState, StateUnavailable
+
+_RECALL_SECONDS = 3.0
+"""How long a list waits for the changes from before the start."""
 
 
 class ChangesAsked(models.Model):
@@ -27,6 +34,8 @@ class ListedChange(models.Model):
     subject: str = Field(examples=["shop"], description="The ids of what was changed.")
     author: str = Field(examples=["deploy"])
     gateway: str = Field(examples=["eu-1/gw-1"], description="Where it was made.")
+    generation: int | None = Field(examples=[42], description="null: it wrote no record.")
+    note: str = Field(examples=["ticket 4711"])
 
 
 class ListedChanges(models.Model):
@@ -41,7 +50,7 @@ class FullChange(ListedChange):
 
     before: Any = Field(examples=[{"limit": 600}])
     after: Any = Field(examples=[{"limit": 60}])
-    cut: bool = Field(examples=[False], description="They are too large, and null here.")
+    cut: bool = Field(examples=[False], description="Only the audit log has them.")
 
 
 class FullChanges(models.Model):
@@ -55,7 +64,8 @@ CHANGES = Operation(
     "GET",
     "/api/v3/changes",
     "Who changed what",
-    "The last 1,000 changes at all gateways, as far as this one has heard of them since its start.",
+    "The last 1,000 changes at all gateways. Those from before the start of this one are read "
+    "from the history of the bucket.",
     "gateway",
     Access.SERVICE,
     (ResponseSpec(200, "The newest first.", ListedChanges),),
@@ -78,12 +88,22 @@ class ChangesApi:
 
     def __init__(self, gateway: GatewayView) -> None:
         self._gateway = gateway
+        self._recalling: asyncio.Task[None] | None = None
         self.bounds: tuple[Bound, ...] = ((CHANGES, self._list), (CHANGE, self._read))
 
     async def _list(self, call: Call) -> Reply:
         asked: ChangesAsked = call.query
+        durable = self._gateway.durable
+        if self._recalling is None and durable is not None and durable.age == 0:
+            self._recalling = asyncio.create_task(self._recall(durable), name="past changes")
+        if self._recalling is not None and not self._recalling.done():
+            await asyncio.wait((self._recalling,), timeout=_RECALL_SECONDS)
         changes, found = self._gateway.watch.changes.find(asked.match, asked.limit)
         return Reply({"changes": [*map(_listed, changes)], "found": found})
+
+    async def _recall(self, durable: DurableState) -> None:
+        with contextlib.suppress(StateUnavailable):
+            self._gateway.watch.changes.add_past(await last_changes(durable))
 
     async def _read(self, call: Call) -> Reply:
         request_id = call.path["request_id"]
@@ -106,4 +126,6 @@ def _listed(change: ReportedChange) -> dict[str, Any]:
         "subject": change.subject,
         "author": change.author,
         "gateway": f"{change.cluster}/{change.gateway}",
+        "generation": change.generation,
+        "note": change.note,
     }

@@ -260,28 +260,25 @@ class RulesApi:
 
     async def _put_rules(self, call: Call) -> Reply:
         app_id = _app_id(call)
-        value, rules = await self._aside.run(_read_body, call, app_rules.read)
+        value, rules = await self._aside.run(read_body, call, app_rules.read)
         durable = self._durable()
         if durable is not None and durable.age is not None:
             _check_apps(durable.desired, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
     async def _put_plugins(self, call: Call) -> Reply:
-        value, plugins = await self._aside.run(_read_body, call, app_rules.read_platform)
+        value, plugins = await self._aside.run(read_body, call, app_rules.read_platform)
         return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
 
     async def _put(self, call: Call, app_id: str, value: object, rules: Rules) -> Reply:
         """Store the document of some rules, and return the advice on them."""
         reply = await self._store(call, app_id, value)
-        advice = await self._aside.run(_advice, app_id, rules, self._plugins())
+        advice = await self._aside.run(advice_for, app_id, rules, self._plugins())
         return replace(reply, body={**reply.body, "advice": advice})
 
     async def _store(self, call: Call, app_id: str, value: object) -> Reply:
         """Store a document: its parts first, then the head, which puts it in force."""
-        document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
-        if len(document) > MAX_BYTES:
-            raise BadBody(("", f"has {len(document):,} bytes as JSON; write {MAX_BYTES:,} at most"))
-        content, *pieces = cut(document)
+        content, *pieces = cut(canonical(value))
         subject = {"app_id": app_id}
         durable = self._durable()
         before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)
@@ -317,7 +314,7 @@ def _app_id(call: Call) -> str:
     return parameter(check_app_id, call.path["app_id"], "app_id")
 
 
-def _read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
+def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
     """Return the value of the body, and what `read` makes of it. Raises ApiError."""
     is_toml = call.request.content_type == _TOML
     try:
@@ -327,6 +324,14 @@ def _read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
         raise _refused(*refused.faults) from None
     except ValueError as error:
         raise BadBody(("", f"is no {'TOML' if is_toml else 'JSON object'}: {error}")) from None
+
+
+def canonical(value: object) -> bytes:
+    """Return a document as it is stored. Raises BadBody if it is too large."""
+    document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+    if len(document) > MAX_BYTES:
+        raise BadBody(("", f"has {len(document):,} bytes as JSON; write {MAX_BYTES:,} at most"))
+    return document
 
 
 def _as_json(text: str) -> bytes:
@@ -360,7 +365,7 @@ def _refused(*faults: RulesFault) -> BadBody:
     return BadBody(*((fault.pointer, fault.message) for fault in faults))
 
 
-def _advice(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
+def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
     """Return what may not be meant. `folder` is that of the plugins in Python."""
     found = [*advice_on(RouteTable(app_id, rules))]
     lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
@@ -369,8 +374,8 @@ def _advice(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, st
             if isinstance(plugin, PythonPlugin) and not (
                 folder and (folder / plugin.file).exists()
             ):
-                why = "this gateway has no such file in plugins.dir"
-                found.append(RouteAdvice(name, f"the plugin {plugin.file} fails: {why}"))
+                why = f"it has no file {plugin.file} in plugins.dir"
+                found.append(RouteAdvice(name, f"this gateway keeps the former rules: {why}"))
     return [asdict(one) for one in found]
 
 

@@ -13,6 +13,7 @@ from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
 from smartgw.api.gateway import GatewayView
 from smartgw.certificates.orders import CertificateOrders
+from smartgw.changes.verdicts import GatewayAnswers
 from smartgw.config.fields import AuthConfig, Settings
 from smartgw.config.limits import RatesConfig
 from smartgw.domain_checks.watcher import DomainWatcher
@@ -154,6 +155,15 @@ class FakeWatch:
 
     def problems(self) -> list[SharedProblem]:
         return [SharedProblem(ReportedProblem.of(one), ("east/g1",)) for one in self.courses]
+
+    def sharing(self) -> list[tuple[GatewayReport, bool]]:
+        return self.gateways()
+
+    def is_outdated(self, report: GatewayReport) -> bool:
+        return False
+
+    async def answers(self, *_: object) -> GatewayAnswers:
+        return GatewayAnswers(["east/g1"])
 
     def gateways(self) -> list[tuple[GatewayReport, bool]]:
         facts = {"gateway": "g1", "cluster": "east", "version": "1", "revision": None}

@@ -30,6 +30,9 @@ class MemoryStore:
         self.reserved = {"verify": None}
         self.writes = self.looks = 0
 
+    def lift(self, lift: int) -> None:
+        raise NotImplementedError
+
     async def look(self) -> None:
         if self.away:
             raise StateUnavailable("the bus is away")

@@ -88,12 +88,12 @@ def test_a_changed_file_applies(plugged: Plugged) -> None:
 @pytest.mark.parametrize("name", BAD)
 def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
     """15.14: late, dead, raising or missing is 503, and the app gets nothing."""
-    host = strict.app([python(name)])
+    host = strict.bad_app(name)
     for _ in range(2):
         answer = strict.gateway.ask(host.hostname)
         assert (answer.status, strict.reason(answer.body)) == (503, "plugin_failed")
     assert host.upstream.requests == []
-    passing = strict.app([python(name, on_failure="pass")])
+    passing = strict.bad_app(name, on_failure="pass")
     assert strict.gateway.ask(passing.hostname).status == 200
 
 

@@ -473,3 +473,13 @@ def test_ten_thousand_hosts() -> None:
     gone = made.apply([], [f"h{n:05}" for n in range(10_000)])
     assert len(routes(gone)) == 2 * 400
     assert everyone.hosts[0] == everyone.hosts[0] != HostEntry("h00000", "10.0.0.1:80", KEY, 1)
+
+
+def test_a_host_publishes_no_part_of_a_change() -> None:
+    """16.2: an app whose hosts change while many apps are taken in stays as it was until then."""
+    table, limited = make(), replace(DEFAULT_POLICY, limit=5)
+    table.register([AppUpdate("shop", b"shop", (), limited)], [])
+    meanwhile = table.apply([update("h1", "shop")], []).apps.get("shop")
+    assert meanwhile is not None
+    assert meanwhile.policy is DEFAULT_POLICY
+    assert routes(table.publish())[b"shop.apps.test"].policy is limited

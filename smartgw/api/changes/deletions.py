@@ -1,0 +1,76 @@
+"""Refuses to delete an app that is still needed, or that would open (contract 16.2, 14.3)."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from smartgw.api.answers import ApiError
+from smartgw.api.gateway import GatewayView
+from smartgw.callers.terms import OPEN
+from smartgw.changes.references import References
+from smartgw.executor import BackgroundExecutor
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.records import app_key, app_of_key, subject_of
+
+_SHOWN: Final = 5
+_LISTED: Final = 1_000
+
+
+class Deletions:
+    """Checks deletions of apps. Await `prepare` before `check`."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self._references = References()
+        self._indexed: asyncio.Task[None] | None = None
+
+    async def prepare(self, desired: Desired) -> None:
+        """Index the state, in a thread. Only the first call has to."""
+        if self._indexed is None:
+            indexing = BackgroundExecutor().run(self._references.follow, desired)
+            self._indexed = asyncio.create_task(indexing, name="references")
+        await asyncio.shield(self._indexed)
+
+    def check(self, desired: Desired, change: StateChange) -> None:
+        """Raise ApiError if a change deletes an app that it must not."""
+        deleted = (key for key, record in desired.differing(change).items() if record is None)
+        if app_ids := [*filter(None, map(app_of_key, deleted))]:
+            _refuse(self._references.to(desired.after(change)[0], app_ids))
+            for app_id in app_ids:
+                self._check_closed(desired, app_id)
+
+    async def check_app(self, app_id: str) -> None:
+        """Raise ApiError unless an app may be deleted together with its own rules and domains."""
+        durable = self._gateway.durable
+        assert durable is not None, "it has the app"
+        await self.prepare(durable.desired)
+        desired = durable.desired
+        self._check_closed(desired, app_id)
+        own = f".{app_id.encode().hex()}"
+        pointing = self._references.to(desired, (app_id,)).get(app_id, ())
+        if others := [key for key in pointing if not key.endswith(own)]:
+            _refuse({app_id: others})
+        # Its rules go first. They must stay if the app does.
+        for check in durable.checks:
+            check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
+
+    def _check_closed(self, desired: Desired, app_id: str) -> None:
+        app = desired.app(app_id)
+        # One that cannot be read may be for few.
+        closed = app_key(app_id) in desired.records if app is None else (app.terms or OPEN).closed
+        if closed and self._gateway.settings.apps == "announced":
+            message = (
+                f"without its record, app {app_id} is open to everybody; retire it, or write "
+                'it with "callers": ["anyone"] first'
+            )
+            raise ApiError(409, "would_open", message)
+
+
+def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
+    uses = [(app_id, subject_of(key)) for app_id, keys in pointing.items() for key in keys]
+    if uses:
+        told = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_SHOWN])
+        more = f"; and {len(uses) - _SHOWN} more" if len(uses) > _SHOWN else ""
+        listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_LISTED]]
+        message = f"{told}{more}; delete or change these too"
+        raise ApiError(409, "in_use", message, more={"uses": listed})

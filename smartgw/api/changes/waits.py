@@ -1,0 +1,84 @@
+"""Gives each write its author, and lets it wait for all gateways: `?wait=` (contract 16.4)."""
+
+import asyncio
+import re
+from dataclasses import replace
+from typing import Final
+
+from aiohttp import web
+from pydantic import BaseModel
+
+from smartgw.api.answers import ApiError
+from smartgw.api.audit import Audit
+from smartgw.api.forms.changes import MAX_WAIT
+from smartgw.api.gateway import GatewayView
+from smartgw.api.operations import Bound, Call, Reply
+from smartgw.state.durable import AUTHORSHIP, Authorship
+
+GENERATION_FIELD: Final = "Smartgw-Generation"
+_MOST_FOLLOWED: Final = 256
+"""Changes whose end is awaited for the audit log at one time. Others are told as they stand."""
+
+
+class Waits:
+    """Wraps the operations that write the shared state."""
+
+    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+        self._gateway, self._audit = gateway, audit
+        self._followed: set[asyncio.Task[None]] = set()
+
+    def around(self, bound: Bound) -> Bound:
+        """Return an operation that knows its author and can wait, if it writes."""
+        operation, do = bound
+        if not operation.writes:
+            return bound
+
+        async def write(call: Call) -> Reply | web.StreamResponse:
+            seconds, settings = _seconds(call), self._gateway.settings
+            here = f"{settings.cluster}/{settings.gateway}"
+            by = Authorship(call.service.subject, call.request_id, here)
+            AUTHORSHIP.set(by)
+            try:
+                reply = await do(call)
+            finally:
+                by.ended = True
+            durable = self._gateway.durable
+            if durable is None or not isinstance(reply, Reply):
+                return reply
+            if by.generation and (seconds or operation.tag == "changes"):
+                self._follow(by)
+            generation = by.generation or durable.desired.generation
+            reply = replace(reply, fields={**reply.fields, GENERATION_FIELD: str(generation)})
+            if not seconds:
+                return reply
+            answers = await self._gateway.watch.answers(generation, seconds, by.standing)
+            return _with(reply, {"generation": generation, **answers.members()})
+
+        return operation, write
+
+    def _follow(self, by: Authorship) -> None:
+        """Write the end of a change at each gateway to the audit log (16.17)."""
+
+        async def note_end(seconds: float) -> None:
+            answers = await self._gateway.watch.answers(by.generation, seconds)
+            told = {"request_id": by.request_id, "generation": by.generation}
+            self._audit.event("change.end", told | answers.members())
+
+        seconds = MAX_WAIT if len(self._followed) < _MOST_FOLLOWED else 0
+        task = asyncio.create_task(note_end(seconds), name="end of a change")
+        self._followed.add(task)
+        task.add_done_callback(self._followed.discard)
+
+
+def _with(reply: Reply, more: dict[str, object]) -> Reply:
+    body = reply.body
+    members = body.model_dump(mode="json") if isinstance(body, BaseModel) else body or {}
+    return replace(reply, body=members | more, status=200 if reply.status == 204 else reply.status)
+
+
+def _seconds(call: Call) -> int:
+    text = ",".join(call.request.query.getall("wait", ["0"]))
+    if not re.fullmatch("[0-9]{1,2}", text) or int(text) > MAX_WAIT:
+        message = f"wait: must be 0 to {MAX_WAIT} seconds, written once"
+        raise ApiError(400, "bad_parameter", message, parameter="wait")
+    return int(text)

@@ -1,0 +1,250 @@
+"""Puts changes in force, and says what has become of them (contract 16.4, 16.7).
+
+`refusals.py` decides. A change is acknowledged once it is on disk and in all processes.
+"""
+
+import asyncio
+import contextlib
+import heapq
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final, Protocol
+
+from smartgw.changes.judged_file import JudgedFile
+from smartgw.changes.refusals import NackReason, Refusals
+from smartgw.config.load import Settings
+from smartgw.problems.problem import PartFault, ProblemId
+from smartgw.problems.report import MAX_REFUSALS, ReportedRefusal, StateReport
+from smartgw.state.desired import Desired, Skipped, StateDifference
+from smartgw.state.records import subject_of
+from smartgw.state.rule_records import ruled_app
+from smartgw.state.view import OnChange
+from smartgw.wiring import own_identity
+from smartgw_hosts.keyfile import KeyFileError
+from smartgw_hosts.tasks import end, wait_at_most
+
+RETRY_SECONDS: Final = 30.0
+LATE_SECONDS: Final = 10.0
+"""A gateway that needs longer for a change is degraded."""
+PAUSES: Final = (1.0, 5.0)
+"""Least and most seconds between two reports for which nobody waits."""
+_RECORDS_A_SECOND: Final = 20_000
+"""A version takes time with the number of records. So each of these add a second to the pause."""
+
+_log = logging.getLogger(__name__)
+
+
+class Accepting(Protocol):
+    """What is needed of the gateway."""
+
+    settings: Settings
+
+    async def settle(self) -> None:
+        """Wait until the last state is in all processes, then on disk. Raises OSError."""
+
+
+class Acceptance:
+    """Create it, `start` it, let it `follow` the wanted state, and `stop` it.
+
+    `on_change` gets each state that is to be in force. `audit` writes a line to the audit log.
+
+    Attributes:
+        report: what was true when the last change had been answered. None before the first.
+        on_report: called after `report` has changed.
+    """
+
+    def __init__(
+        self,
+        gateway: Accepting,
+        on_change: OnChange,
+        audit: Callable[[str, dict[str, object]], None],
+    ) -> None:
+        self.report: StateReport | None = None
+        self.on_report: Callable[[], None] = lambda: None
+        self._audit = audit
+        self._gateway, self._on_change = gateway, on_change
+        self._refusals = Refusals(self.has_file)
+        self._files: tuple[JudgedFile, JudgedFile] | None = None
+        self._due, self._hurried = asyncio.Event(), asyncio.Event()
+        self._awaited = self._on_disk = self._deaths = 0
+        self._retried_at = time.monotonic()
+        self._answering_since: float | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, restored: Desired | None) -> None:
+        """Go on where the process before has ended. `restored` is its state."""
+        self._task = asyncio.create_task(self._run(), name="acceptance")
+        settings, refusals = self._gateway.settings, self._refusals
+        # The copy of the state lies in the same folder, and tells what is wrong with it.
+        with contextlib.suppress(OSError, KeyFileError):
+            if (folder := settings.state.dir) and (identity := own_identity(settings)):
+                refused = JudgedFile(folder / "changes.refused", identity)
+                trial = JudgedFile(folder / "changes.trial", identity)
+                self._files = refused, trial
+                refusals.refused, refusals.trial = refused.read(), next(iter(trial.read()), None)
+                if trial.orphaned:
+                    refusals.died(time.monotonic())
+        if restored is not None:
+            self.follow(restored, restored.whole())
+
+    def leave(self) -> None:
+        """Leave the files to the next process. However this one ends now, no change is to blame."""
+        self._refusals.trial = None
+        self._keep()
+        files, self._files = self._files, None
+        for file in files or ():
+            file.close()
+
+    async def stop(self) -> None:
+        """End in order."""
+        await end(self._task)
+        self.leave()
+
+    # ---- what happens ----
+
+    @property
+    def desired(self) -> Desired:
+        """The state in force."""
+        return self._refusals.in_force
+
+    def follow(self, wanted: Desired, difference: StateDifference) -> None:
+        """Put a state in force, but for the changes that this gateway refuses."""
+        self._apply(self._refusals.follow(wanted, difference, time.monotonic()))
+
+    def try_out(self, generation: int) -> bool:
+        """See `Refusals.try_out`. Call it before the generation is put in force."""
+        allowed = self._refusals.try_out(generation, time.monotonic())
+        self._keep()
+        return allowed
+
+    def retry(self) -> None:
+        """Try all refused changes again, also those that have crashed."""
+        if self._refusals.refused and self.report is not None:
+            self._apply(self._refusals.retry(time.monotonic(), *NackReason))
+
+    def look(self, deaths: int) -> None:
+        """Do what is due. Call it once a second, with the number of workers that have died."""
+        refusals, now = self._refusals, time.monotonic()
+        died, self._deaths = deaths > self._deaths, deaths
+        if self.report is None:
+            return
+        refusals.pass_time(now)
+        # Workers die of many things. Of a change, they run only the rules.
+        if died and refusals.trial and {*map(ruled_app, refusals.trial.former)} != {None}:
+            self._apply(refusals.died(now))
+        if self.report.refused and now >= self._retried_at + RETRY_SECONDS:
+            self._retried_at = now
+            self._apply(refusals.retry(now, NackReason.MISSING_PLUGIN))
+        self._keep()
+
+    def hurry(self, generation: int) -> None:
+        """Report without a pause up to this generation, because somebody waits for it."""
+        self._awaited = max(self._awaited, generation)
+        if self.report is None or self.report.answered < generation:
+            self._hurried.set()
+
+    def has_file(self, name: str) -> bool:
+        """Return whether this gateway has a plugin in Python."""
+        folder = self._gateway.settings.plugins.dir
+        return folder is not None and os.path.isfile(folder / name)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now. Unreadable records and a full disk are told elsewhere."""
+        report, since, settings = self.report, self._answering_since, self._gateway.settings
+        if refused := [one for one in self._refusals.refused if one.former]:
+            facts: dict[str, object] = {
+                "generation": refused[-1].generations[-1],
+                "reason": refused[-1].reason,
+            }
+            yield PartFault(ProblemId.CHANGE_REFUSED, facts)
+        if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
+            facts = {
+                "cluster": settings.cluster,
+                "revision": report.answered - report.lift,
+                "wanted": self._refusals.wanted.revision,
+            }
+            yield PartFault(ProblemId.GATEWAY_OUTDATED, facts)
+
+    def _apply(self, difference: StateDifference) -> None:
+        # Before the change can end the process.
+        self._keep()
+        self._on_change(self.desired, difference)
+        self._due.set()
+
+    def _keep(self) -> None:
+        if self._files is not None:
+            refused, trial = self._files
+            refused.write(*self._refusals.refused)
+            trial.write(*filter(None, (self._refusals.trial,)))
+
+    # ---- the report ----
+
+    async def _run(self) -> None:
+        least, most = PAUSES
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            try:
+                self._tell(await self._answer())
+            except Exception:  # an error of ours must not silence the gateway for good
+                _log.exception("a change could not be reported")
+            self._hurried.clear()
+            self.hurry(self._awaited)
+            pause = min(most, least + len(self.desired.records) / _RECORDS_A_SECOND)
+            await wait_at_most(self._hurried, pause)
+
+    async def _answer(self) -> StateReport:
+        """Return the report on the present state, once that is on disk and in force."""
+        wanted, in_force = self._refusals.wanted, self.desired
+        held = [one for one in self._refusals.refused if one.former]
+        refused = [
+            ReportedRefusal(generation=generation, reason=str(one.reason), detail=one.detail[:256])
+            for one in held
+            for generation in one.generations
+        ]
+        refused += _unreadable(wanted)
+        self._answering_since = time.monotonic()
+        try:
+            await self._gateway.settle()
+            self._on_disk = wanted.generation
+        except OSError as error:
+            lost = partial(ReportedRefusal, reason=NackReason.NOT_ON_DISK, detail=str(error)[:256])
+            refused.append(lost(generation=wanted.generation, since=self._on_disk + 1))
+        finally:
+            self._answering_since = None
+        wanted_version, version, counts = await asyncio.to_thread(
+            lambda: (wanted.version, in_force.version, in_force.checksums.counts)
+        )
+        last_good = None if self.report is None else self.report.last_good_version
+        return StateReport(
+            generation=min((one.before for one in held), default=wanted.generation),
+            version=version,
+            wanted_generation=wanted.generation,
+            wanted_version=wanted_version,
+            last_good_version=last_good if refused else version,
+            lift=wanted.lift,
+            counts={kind[:256]: count for kind, count in [*counts.items()][:64]},
+            refused=tuple(heapq.nlargest(MAX_REFUSALS, refused, key=lambda one: one.generation)),
+        )
+
+    def _tell(self, report: StateReport) -> None:
+        before, self.report = self.report, report
+        for refusal in report.refused:
+            if before is None or refusal not in before.refused:
+                self._audit("change.refuse", refusal.model_dump(exclude_none=True))
+        if report != before:
+            self.on_report()
+
+
+def _unreadable(wanted: Desired) -> Iterator[ReportedRefusal]:
+    for key in heapq.nsmallest(MAX_REFUSALS, wanted.unreadable):
+        found = wanted.records.get(key)
+        assert isinstance(found, Skipped)
+        yield ReportedRefusal(
+            generation=found.revision + wanted.lift,
+            reason=NackReason.BAD_RECORD,
+            detail=f"{subject_of(key)}: {found.reason}"[:256],
+        )

@@ -1,0 +1,82 @@
+"""Reads from reports which gateways have taken a change, and which could not (contract 16.4)."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from smartgw.problems.report import GatewayReport, ReportedRefusal
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import ChangeRefused
+from smartgw.state.records import form_of, kind_of, subject_of
+
+FIRST_FORMS: Final[Mapping[str, int]] = dict.fromkeys(
+    ("apps", "enrolments", "zones", "zoneparts", "domains", "probers"), 1
+)
+"""What each version of the gateway reads, also one whose reports do not tell."""
+
+Reports = Iterable[tuple[GatewayReport, bool]]
+"""The last report of each gateway of a state, and whether it is up to date."""
+
+
+@dataclass(slots=True)
+class GatewayAnswers:
+    """What the gateways say of one generation. Each is named `cluster/gateway`.
+
+    Attributes:
+        final: no more answers are expected, because the silent ones have long stopped reporting.
+    """
+
+    acked: list[str] = field(default_factory=list)
+    refused: dict[str, ReportedRefusal] = field(default_factory=dict)
+    silent: list[str] = field(default_factory=list)
+    final: bool = True
+
+    def members(self) -> dict[str, object]:
+        """Return the answers as JSON values."""
+        refused = [
+            {"gateway": name, "reason": refusal.reason, "detail": refusal.detail}
+            for name, refusal in self.refused.items()
+        ]
+        return {"acked": self.acked, "refused": refused, "silent": self.silent}
+
+
+def answers_to(
+    generation: int, lift: int, reports: Reports, earlier: Collection[int] = ()
+) -> GatewayAnswers:
+    """Return the answers so far. `lift` is that of the state.
+
+    A refusal of one of the `earlier` generations counts too.
+    """
+    answers = GatewayAnswers()
+    for report, current in sorted(reports, key=lambda pair: pair[0].name):
+        state, answered = report.state, report.answered(lift)
+        if answered is None or answered < generation:
+            answers.silent.append(report.name)
+            answers.final = answers.final and not current
+        elif state is not None and (refusal := state.refusal(generation, *earlier)) is not None:
+            answers.refused[report.name] = refusal
+        else:
+            answers.acked.append(report.name)
+    return answers
+
+
+def check_readable(desired: Desired, change: StateChange, reports: Reports) -> None:
+    """Raise ChangeRefused if a gateway that reports is too old to read a record of a change.
+
+    A record that it cannot read already may change, so that a key can always be revoked.
+    """
+    needed: dict[tuple[str, int], str] = {}
+    for key, record in change.items():
+        if record is not None:
+            before, kind, form = desired.record(key), kind_of(key), form_of(record)
+            if form > max(FIRST_FORMS.get(kind, 0), 0 if before is None else form_of(before)):
+                needed.setdefault((kind, form), key)
+    reporting = [report for report, current in reports if current] if needed else []
+    for (kind, form), key in needed.items():
+        older = sorted(one.name for one in reporting if (one.reads or {}).get(kind, 0) < form)
+        if older:
+            message = (
+                f"the version of {', '.join(older[:10])} is too old to read this "
+                f"({subject_of(key)}); upgrade or stop it first"
+            )
+            raise ChangeRefused("older_gateway", message, {"gateways": older})

@@ -1,0 +1,140 @@
+"""Reads a change from files, sends it, and prints what it does (contract 16.2)."""
+
+import json
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import SequenceMatcher
+from pathlib import Path
+from typing import Any, Final
+
+from smartgw.cli import CommandError
+from smartgw.cli.endpoint import ApiEndpoint, ask_any, done
+from smartgw.cli.layout import plural
+from smartgw.cli.parser import argument
+from smartgw_hosts.protocol.strict_json import parse_object
+
+FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
+NOTE = argument("--note", metavar="TEXT", help="why; the audit log keeps it")
+_SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
+_LISTED: Final = 50
+"""Records that are named after a change. JSON has all."""
+
+
+def read_file(name: str) -> dict[str, Any]:
+    """Return the object in a file: TOML by its ending, else JSON. Raises CommandError."""
+    try:
+        text = sys.stdin.read() if name == "-" else Path(name).read_text()
+        return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode())
+    except (OSError, ValueError, RecursionError) as error:
+        raise CommandError(f"{name}: {getattr(error, 'strerror', None) or error}") from None
+
+
+class ChangeFiles:
+    """One change, made of files and of all files in folders. Raises CommandError."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._document: dict[str, Any] = {}
+        self._sources: dict[str, str] = {}
+        faults = []
+        for file in dict.fromkeys(file for name in names for file in _files(name)):
+            try:
+                self._add(file, read_file(file))
+            except CommandError as error:
+                faults.append(str(error))
+        if faults:
+            raise CommandError("\n".join(faults))
+
+    def send(self, gateways: Sequence[ApiEndpoint], query: str = "", **more: object) -> Any:
+        """Send the change with those of `more` that are set. Raises CommandError."""
+        document = self._document | {name: value for name, value in more.items() if value}
+        body = json.dumps(document, default=str, separators=(",", ":")).encode()
+        fields = {"Content-Type": "application/json"}
+        answer = ask_any(gateways, "POST", f"/api/v3/changes{query}", body, fields)[1]
+        if faults := answer.detail("faults"):
+            lines = [
+                self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
+            ]
+            raise CommandError("\n".join((f"{len(lines)} faults, so nothing is stored", *lines)))
+        if pointer := answer.detail("pointer"):
+            raise CommandError(self._at(pointer, answer.error))
+        return done(answer)
+
+    def _add(self, file: str, content: Mapping[str, Any]) -> None:
+        for section, value in content.items():
+            there = self._document.get(section)
+            if isinstance(value, dict) and isinstance(there, dict | None):
+                self._document[section] = (there or {}) | value
+                for name in value:
+                    self._claim(f"/{section}/{name.replace('~', '~0').replace('/', '~1')}", file)
+            elif section == "delete" and isinstance(value, list) and isinstance(there, list | None):
+                names = self._document[section] = [*(there or ()), *value]
+                for number in range(len(there or ()), len(names)):
+                    self._claim(f"/delete/{number}", file)
+            else:
+                self._claim(f"/{section}", file)
+                self._document[section] = value
+            self._sources.setdefault(f"/{section}", file)
+
+    def _claim(self, pointer: str, file: str) -> None:
+        if (first := self._sources.setdefault(pointer, file)) != file:
+            raise CommandError(f"{file}: {pointer} is in {first} too; write it once")
+
+    def _at(self, pointer: str, text: str) -> str:
+        """Return the text of a fault after the name of its file."""
+        parts = pointer.split("/")
+        file = self._sources.get("/".join(parts[:3])) or self._sources.get("/".join(parts[:2]))
+        return f"{file}: {text}" if file else text
+
+
+def _files(name: str) -> list[str]:
+    folder = Path(name)
+    if name == "-" or not folder.is_dir():
+        return [name]
+    found = sorted(
+        str(path)
+        for path in folder.rglob("*")
+        if path.suffix in (".json", ".toml")
+        and not any(part.startswith(".") for part in path.relative_to(folder).parts)
+    )
+    if not found:
+        raise CommandError(f"{name} has no file that ends in .json or .toml")
+    return found
+
+
+def described(applied: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines about a change. Those of a dry run have each member that differs."""
+    changed, dry_run = applied["changed"], applied["dry_run"]
+    for one in changed if dry_run else changed[:_LISTED]:
+        yield f"{_SIGNS[one['action']]} {one['record']}"
+        if dry_run and one["after"] is not None:
+            yield from (f"    {line}" for line in _differing("", one["before"], one["after"]))
+    if not dry_run and len(changed) > _LISTED:
+        yield f"and {len(changed) - _LISTED} more"
+    yield from (f"note: {text}" for text in applied["advice"])
+    same = f", {applied['unchanged']} as before" if applied["unchanged"] else ""
+    if not changed:
+        yield f"nothing to change: {plural(applied['unchanged'], 'records')} as wanted"
+    elif dry_run:
+        yield f"{plural(len(changed), 'records')} would change{same}"
+    else:
+        yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{same}"
+
+
+def _differing(path: str, before: Any, after: Any) -> Iterator[str]:
+    if isinstance(before, dict | None) and isinstance(after, dict | None):
+        before, after = before or {}, after or {}
+        for name in before | after:
+            yield from _differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
+    elif isinstance(before, list | None) and isinstance(after, list | None):
+        old, new = [*map(_text, before or ())], [*map(_text, after or ())]
+        for kind, start, end, new_start, new_end in SequenceMatcher(None, old, new).get_opcodes():
+            if kind != "equal":
+                yield from (f"{path}: - {text}" for text in old[start:end])
+                yield from (f"{path}: + {text}" for text in new[new_start:new_end])
+    elif before != after:
+        yield f"{path}: {'' if before is None else f'{_text(before)} -> '}{_text(after)}"
+
+
+def _text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)

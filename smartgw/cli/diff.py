@@ -1,0 +1,31 @@
+"""`smartgw diff`: shows what `smartgw apply` would change (contract 16.2)."""
+
+import argparse
+
+from smartgw.cli.change_files import FILES, ChangeFiles, described
+from smartgw.cli.endpoint import GATEWAY, WHERE, endpoints
+from smartgw.cli.layout import tell
+from smartgw.cli.parser import argument
+
+HELP = "show what smartgw apply would change"
+EXAMPLES = f"""\
+The gateway makes all checks of smartgw apply, and stores nothing. + is a new record, ~ a changed
+one, and - a deleted one.
+
+{WHERE}
+examples:
+  smartgw diff shop.toml
+  smartgw diff platform/ --exit-code
+"""
+
+ARGUMENTS = (
+    FILES,
+    argument("--exit-code", action="store_true", help="exit with 1 if anything would change"),
+    *GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    found = ChangeFiles(args.files).send(endpoints(args), dry_run=True)
+    tell(found, described(found), as_json=args.json)
+    return 1 if args.exit_code and found["changed"] else 0

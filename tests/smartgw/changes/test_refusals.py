@@ -1,0 +1,99 @@
+"""What is in force while a gateway refuses changes (contract 16.3, 16.4, 16.7)."""
+
+import json
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.callers.terms import AppTerms
+from smartgw.changes.refusals import TRIAL_SECONDS, NackReason, Refusals
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
+from smartgw.state.records import App, Record, encode, key_of
+from smartgw.state.rule_records import RulesHead
+
+
+def rules(app_id: str, number: int, *, lacking: bool = False) -> RulesHead:
+    plugins = [{"python": {"file": "geo.py"}}] if lacking else []
+    return RulesHead(
+        app_id, json.dumps({"routes": [{"name": number, "plugins": plugins}]}).encode()
+    )
+
+
+def started(files: set[str]) -> Refusals:
+    refusals = Refusals(files.__contains__)
+    refusals.follow(Desired(), StateDifference(), 0.0)
+    return refusals
+
+
+def arrive(refusals: Refusals, *changes: list[Record]) -> StateDifference:
+    """Let some changes arrive at the same time."""
+    draft, revision = Draft(refusals.wanted), refusals.wanted.revision
+    for change in changes:
+        commit = revision + len(change)
+        for record in change:
+            revision += 1
+            draft.take(KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit))
+    return refusals.follow(*draft.done(revision, "b"), 0.0)
+
+
+CHANGES = st.dictionaries(st.sampled_from("abcde"), st.booleans(), min_size=1, max_size=3)
+
+
+@given(st.lists(st.lists(CHANGES, min_size=1, max_size=3), max_size=6))
+def test_a_change_is_in_force_as_a_whole_or_not_at_all(bursts: list[list[dict[str, bool]]]) -> None:
+    """16.4: however changes overlap, in force are exactly those that are not refused."""
+    files: set[str] = set()
+    refusals, generation = started(files), 0
+    history: dict[int, list[Record]] = {}
+    table: dict[str, bytes | None] = {}
+    for burst in bursts:
+        for change in burst:
+            generation += len(change)
+            history[generation] = [
+                rules(app, generation, lacking=bad) for app, bad in change.items()
+            ]
+        difference = arrive(refusals, *[*history.values()][-len(burst) :])
+        table |= {app: refusals.in_force.rules(app) for app in difference.apps}
+        refused = {number for one in refusals.refused for number in one.generations}
+        taken = [one for number, some in history.items() if number not in refused for one in some]
+        expected = {one.app_id: one.content for one in taken if isinstance(one, RulesHead)}
+        assert {app: content for app, content in table.items() if content} == expected
+        assert b"python" not in b"".join(expected.values())
+    files.add("geo.py")
+    refusals.retry(0.0, NackReason.MISSING_PLUGIN)
+    assert refusals.in_force is refusals.wanted
+
+
+def test_facts_are_not_held_back() -> None:
+    """16.3: neither those within a refused change, nor later ones."""
+    refusals, closed = started(set()), AppTerms(anyone=False, keys=True)
+    arrive(refusals, [App("a", limit=1)])
+    arrive(
+        refusals, [App("a", limit=2), App("b", limit=2, terms=closed), rules("a", 1, lacking=True)]
+    )
+    arrive(refusals, [App("a", limit=2, state=AppState.SUSPENDED)])
+    assert refusals.in_force.app("a") == App("a", limit=1, state=AppState.SUSPENDED)
+    assert refusals.in_force.app("b") == App("b", terms=closed)
+    assert [one.generations for one in refusals.refused] == [(4,)]
+
+
+def test_a_new_gateway_drops_no_guard() -> None:
+    """16.4, 14.3: without former rules, those that it cannot run stay, and it says so."""
+    refusals = Refusals(lambda _: False)
+    arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
+    assert refusals.in_force.rules("a") == refusals.wanted.rules("a")
+    assert [one.reason for one in refusals.refused] == [NackReason.MISSING_PLUGIN]
+
+
+def test_deaths_count_against_the_change_before_the_first() -> None:
+    """16.7: not against one that came between them, nor after a minute."""
+    refusals = started(set())
+    for app_id in "ab":
+        arrive(refusals, [rules(app_id, 1)])
+        refusals.died(1.0)
+    arrive(refusals, [rules("c", 1)])
+    refusals.died(1.0)
+    refusals.pass_time(1.0 + TRIAL_SECONDS)
+    refusals.died(2.0 + TRIAL_SECONDS)
+    assert [refusals.in_force.rules(app) is None for app in "abc"] == [True, False, False]
