@@ -87,6 +87,7 @@ MODULES = (
     "smartgw.transport.upstream.pool",
     "smartgw.transport.timeouts",
     "smartgw.transport.turns",
+    "smartgw.transport.upgrade",
     "smartgw.transport.upstream.http1_client",
     "smartgw.transport.websocket",
     "smartgw.routing.attempt_reasons",

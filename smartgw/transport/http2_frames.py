@@ -9,6 +9,10 @@ from typing import Final
 
 MAX_FRAMES: Final = 32
 """Maximum number of frames of a connection in an event loop iteration."""
+FIRST_REQUESTS: Final = 2
+"""Of these, maximum number of requests until the client has taken a whole response.
+
+Clients that ask for 100 and read none raised the p99 of others tenfold without it."""
 _PREFACE: Final = 24
 _FRAME_HEAD: Final = 9
 _DATA: Final = 0
@@ -31,6 +35,7 @@ class ReceivedFrames:
     Attributes:
         incomplete: a head or a frame other than DATA has begun. These have their own deadlines.
         error: the code of the connection error that a frame has caused, or 0.
+        requests: maximum number of requests in an event loop iteration.
     """
 
     __slots__ = (
@@ -43,11 +48,13 @@ class ReceivedFrames:
         "_open",
         "error",
         "incomplete",
+        "requests",
     )
 
     def __init__(self) -> None:
         self.error = 0
         self.incomplete = True
+        self.requests = FIRST_REQUESTS
         self._begun = b""
         self._left = _PREFACE
         # The preface is not whole without a frame either.
@@ -65,10 +72,14 @@ class ReceivedFrames:
             data = self._begun + data
         place, size = self._left, len(data)
         kind, flags = self._kind, self._flags
-        most = MAX_FRAMES
+        most, requests = MAX_FRAMES, self.requests
         word: int
         stream: int
         while place + _FRAME_HEAD <= size and most:
+            if data[place + 3] == _HEADERS:
+                if not requests:
+                    break
+                requests -= 1
             most -= 1
             word, flags, stream = _read(data, place)
             kind = word & 255

@@ -60,3 +60,13 @@ def has_unread(transport: BufferedWriter) -> bool:
     poll = select.poll()
     poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
     return bool(poll.poll(0))
+
+
+def unaccepted(listening: socket.socket) -> int:
+    """Return the number of connections in the queue of a listening socket, 0 if it is unknown."""
+    try:
+        info = listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)
+    except (OSError, AttributeError):
+        return 0
+    # For a listening socket, Linux reports it as `tcpi_unacked`.
+    return int(struct.unpack_from("I", info, 24)[0])

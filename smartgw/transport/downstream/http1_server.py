@@ -524,7 +524,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         now = listening.loop.time()
         self.deadline = now + listening.deadlines.response_body
         if exchange.request_done and not unread and exchange.reason not in _UNREAD:
-            self.transport.close()
+            # Together with the other writes of this iteration.
+            self._linger_end = self.deadline
+            self._handler.flush_queue.make(self.transport.close)
             return
         # The client may still be sending: closed now, a reset could overtake the answer.
         self.deadline = now + listening.deadlines.linger

@@ -15,7 +15,7 @@ from smartgw.admission.sharing import Pressure, connection_limits, holder_of, ma
 from smartgw.callers.consumer import ConsumerKind
 from smartgw.routing.forward_tokens import Keyring
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.downstream.acceptor import Acceptor, nearly_full
+from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.forward_marks import ForwardVerifier
 from smartgw.transport.forwarded import ForwardedHeaders
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 # Hundreds of connections come within such a time, and each may hold a whole head.
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
+# Batches take descriptors, and cannot stop exactly at the limit.
+_ROOM_FOR_BATCHES = 32 * BATCH
 _GIVE_BACK_INTERVAL = 0.5
 # What a cluster that left the list has under way may end within such a time.
 _LINK_GRACE = 0.5
@@ -78,7 +80,7 @@ class Listener:
         self.relays: set[Relay] = set()
         self.links: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
-        self._memory_timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._give_back_at = 0.0
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Connections whose PROXY header or TLS handshake has not come to its end yet."""
@@ -108,8 +110,8 @@ class Listener:
         `make` returns the protocol of each connection. The protocol calls `admit` once it knows the
         client's address.
         """
-        if self._memory_timer is None:
-            self._look_at_memory()
+        if self._timer is None:
+            self._look()
         await self._acceptor.add(sockets, make, tls, self.deadlines.head)
 
     def follow(self, ring: Keyring) -> None:
@@ -243,16 +245,19 @@ class Listener:
 
     def close(self) -> None:
         """Stop accepting, and abort all connections."""
-        if self._memory_timer is not None:
-            self._memory_timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self.unlisten()
         self.cut()
 
-    def _look_at_memory(self) -> None:
+    def _look(self) -> None:
+        """Check the memory, and whether connections wait to be accepted."""
         pressure = self._pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near else _MEMORY_INTERVAL
         # First of all: whatever fails below for want of memory is looked at again.
-        self._memory_timer = self.loop.call_later(interval, self._look_at_memory)
+        self._timer = self.loop.call_later(interval, self._look)
+        if self._in_all - len(self._open) >= _ROOM_FOR_BATCHES:
+            self._acceptor.keep_up()
         before, now = pressure.high, self.loop.time()
         high = pressure.look(memory.resident())
         if high and now >= self._give_back_at:

@@ -7,10 +7,12 @@ import contextlib
 import resource
 import socket
 from collections.abc import AsyncIterator, Iterator
+from typing import cast
 
 import pytest
+import uvloop
 
-from smartgw.transport.downstream.acceptor import Acceptor, nearly_full
+from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
 from tests.servers import PATIENCE
 
 
@@ -23,8 +25,7 @@ async def bound() -> AsyncIterator[socket.socket]:
 
 class Greeting(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        transport.write(b"hello")
+        cast("asyncio.Transport", transport).write(b"hello")
         transport.close()
 
 
@@ -83,6 +84,33 @@ async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
     doors.step_aside()
     await asyncio.sleep(0.2)
     assert not await greeted(bound, 0.2)
+
+
+def test_a_queue_is_accepted_in_batches() -> None:
+    """3.11: a busy process has few event loop iterations, and must not accept only one in each."""
+
+    async def iterations_for(count: int, sock: socket.socket) -> int:
+        accepted: list[Greeting] = []
+
+        def make() -> Greeting:
+            accepted.append(Greeting())
+            return accepted[-1]
+
+        acceptor = Acceptor(asyncio.get_running_loop())
+        await acceptor.add([sock], make, None, 5.0)
+        for _ in range(count):
+            socket.create_connection(sock.getsockname()).close()
+        acceptor.keep_up()
+        iterations = 0
+        while len(accepted) < count:
+            iterations += 1
+            await asyncio.sleep(0)
+        acceptor.close()
+        assert not await greeted(sock, 0.2)
+        return iterations
+
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        assert uvloop.run(iterations_for(10 * BATCH, sock)) <= 20
 
 
 @pytest.mark.parametrize(("held", "most", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])

@@ -5,7 +5,7 @@ from collections.abc import Container
 
 import pytest
 
-from smartgw.transport.http2_frames import MAX_FRAMES, ReceivedFrames
+from smartgw.transport.http2_frames import FIRST_REQUESTS, MAX_FRAMES, ReceivedFrames
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
@@ -54,6 +54,16 @@ def test_many_frames_take_turns(size: int) -> None:
             late = late[taken:]
     assert seen == sent
     assert most <= len(PREFACE) + MAX_FRAMES * 17
+
+
+def test_a_new_client_begins_few_requests_at_once() -> None:
+    """3.11: its other requests wait for their turn. A reset stays with its request."""
+    pairs = [frame(1, 5, stream=n) + frame(3, 0, bytes(4), n) for n in range(1, 21, 2)]
+    first, rest = b"".join(pairs[:FIRST_REQUESTS]), b"".join(pairs[FIRST_REQUESTS:])
+    frames = ReceivedFrames()
+    assert frames.feed(PREFACE + first + rest) == len(PREFACE + first)
+    frames.requests = MAX_FRAMES
+    assert frames.feed(rest) == len(rest)
 
 
 GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes(4))
