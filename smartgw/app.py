@@ -658,7 +658,7 @@ class SmartGateway:
             self._data_plane.register(desired, difference.apps)
         if difference.enrolments and self._trust is not None:
             self._trust.enrol(self.tunnels.follow(desired))
-        self.dns.zones.follow(desired, difference.zones)
+        self.dns.follow(desired, difference.zones)
         if (difference.domains or self._domains is not None) and self.domains is not None:
             self.domains.follow(desired, difference)
         if self._certificates is not None:

@@ -303,6 +303,8 @@ class ProblemWatch:
 
     async def _look(self) -> None:
         await self._follow_zones()
+        heard = self._book.last(time.monotonic())
+        self._gateway.dns.hear(report for report, current in heard if current)
         self._gateway.doubt_access()
         self._figures = self._gateway.figures()
         self._gateway.acceptance.look(sum(one.restarts.count for one in self._figures.workers))
@@ -486,6 +488,7 @@ class ProblemWatch:
             revision=None if desired is None else desired.revision,
             mode=self._gateway.mode,
             leaving=leaving,
+            dns=self._gateway.dns.report(),
             forwards=self.traffic.forwards(),
             problems=tuple(map(ReportedProblem.of, self._history.courses)),
             places=() if leaving else self._places,

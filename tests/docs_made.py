@@ -27,6 +27,7 @@ from smartgw_hosts.protocol.enrolment import parse
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests import chart
+from tests.dns_secondaries import secondary_table
 from tests.drills.frameworks import APPS, FOLDER
 from tests.gateway import BASE_DOMAIN, Cluster, Config, seed_file, wait_until
 from tests.servers import Nats
@@ -141,10 +142,11 @@ def exposition() -> tuple[Exposed, ...]:
     """
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
+    secondaries = [secondary_table(nats.folder, "ns2")]
     settings: Config = {
         "processes": {"workers": 2},
         "state": {"bucket": "smartgw"},
-        "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"]},
+        "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"], "secondary": secondaries},
         "listen": {"https": ["127.0.0.1:0"]},
         "certs": {"authorities": ["local"]},
         "vault": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},

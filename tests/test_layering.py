@@ -96,7 +96,7 @@ DOES_IO = {
     *("smartgw.wiring", "smartgw.watch"),
     "smartgw_certs.account",
     *("smartgw_dns.authority", "smartgw_dns.forwarder", "smartgw_dns.server"),
-    "smartgw_dns.update",
+    *("smartgw_dns.update", "smartgw_dns.transfers.notifier", "smartgw.zones"),
     *("smartgw_hosts.agent", "smartgw_hosts.boot", "smartgw_hosts.pinned_tls"),
     "smartgw_hosts.ownership.source",
     "smartgw_hosts.write_guard",

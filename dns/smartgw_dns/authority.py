@@ -78,7 +78,8 @@ class Authority:
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (own := self._own(question, kind)) is not None:
             return Told(own[0], {OURS: _said(own[1], question)})
-        zone, servers = await self._zone_of(dns.name.from_text(registered))
+        zone, names = await self._zone_of(dns.name.from_text(registered))
+        servers = await self._addresses_of(names)
         for _ in range(CUTS):
             messages = await self._ask_each(servers, question, kind)
             cuts = (_cut(message, question, zone) for message in messages.values() if message)
@@ -90,6 +91,25 @@ class Authority:
         return Told(
             _text(zone), {server: _said(message, question) for server, message in messages.items()}
         )
+
+    async def ask_parent(self, zone: str) -> dict[str, DnsAnswer]:
+        """Ask each name server of a zone's parent for the DS; none if they cannot be found."""
+        name = above = dns.name.from_text(zone)
+        if name != dns.name.root:
+            above = name.parent()
+        return await self.ask_named([*map(str, (await self._zone_of(above))[1])], zone, "DS")
+
+    async def ask_named(
+        self, servers: Sequence[str], name: str, rdtype: str
+    ) -> dict[str, DnsAnswer]:
+        """Ask name servers by their names. One without an allowed address has `no address`."""
+        question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
+        names = sorted(map(dns.name.from_text, servers))[:SERVERS]
+        found = await self._ask_each(await self._addresses_of(names), question, kind)
+        return {
+            server: _said(found[server], question) if server in found else DnsAnswer("no address")
+            for server in map(_text, names)
+        }
 
     async def resolve(
         self, name: str, rdtype: str, *, flags: dns.flags.Flag = _NO_FLAGS
@@ -132,24 +152,24 @@ class Authority:
 
     # ---- the wire ----
 
-    async def _zone_of(self, name: dns.name.Name) -> tuple[dns.name.Name, dict[str, str]]:
-        """Return the zone of a registered domain, and its name servers with their addresses.
+    async def _zone_of(self, name: dns.name.Name) -> tuple[dns.name.Name, list[dns.name.Name]]:
+        """Return the zone of a registered domain, and its name servers.
 
         The resolver does not check signatures here: their fault is found by `resolve`.
         """
         message = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
         if message is None:
-            return name, {}
+            return name, []
         names = _targets(message.answer, name)
         if not names:
             # Below a suffix of somebody's own, as example.github.io is, the zone is the suffix's.
             owners = [r.name for r in message.authority if r.rdtype == dns.rdatatype.SOA]
             if not owners or not name.is_subdomain(owners[0]) or owners[0] == name:
-                return name, {}
+                return name, []
             name = owners[0]
             above = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
             names = [] if above is None else _targets(above.answer, name)
-        return name, await self._addresses_of(names)
+        return name, names
 
     async def _addresses_of(self, names: Sequence[dns.name.Name]) -> dict[str, str]:
         """Return one allowed address of each server."""
@@ -190,7 +210,10 @@ class Authority:
     ) -> dns.message.Message | None:
         """Return the answer of the first resolver that responds."""
         if not self._resolvers:
-            system = dns.asyncresolver.Resolver()
+            try:
+                system = dns.asyncresolver.Resolver()
+            except dns.exception.DNSException:
+                return None  # the system names no resolver
             self._resolvers = [(str(ip), system.port) for ip in system.nameservers]
         question = dns.message.make_query(
             name, rdtype, flags=dns.flags.RD | flags, payload=_PAYLOAD, use_edns=0
@@ -200,6 +223,18 @@ class Authority:
             if message is not None:
                 return message
         return None
+
+
+async def ask_at(address: tuple[str, int], name: str, rdtype: str) -> DnsAnswer:
+    """Ask the name server at an IP address and port."""
+    question = dns.message.make_query(name, rdtype, flags=0, payload=_PAYLOAD, use_edns=0)
+    return _said(await _exchange(question, *address), question.question[0].name)
+
+
+def serial_in(message: dns.message.Message) -> int | None:
+    """Return the serial in an authoritative answer for an SOA, or None."""
+    first = message.answer[0] if message.answer and message.flags & dns.flags.AA else None
+    return int(first[0].serial) if first and first.rdtype == dns.rdatatype.SOA else None
 
 
 async def _exchange(
@@ -239,7 +274,14 @@ def _said(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer
         elif rrset.rdtype == dns.rdatatype.CNAME:
             target = _text(rrset[0].target)
     rcode, has_zone = dns.rcode.to_text(message.rcode()), bool(message.flags & dns.flags.AA)
-    return DnsAnswer(rcode, tuple(texts), target, tuple(addresses), has_zone, caa=tuple(caa))
+    ds = next((r for r in message.answer if r.name == name and r.rdtype == dns.rdatatype.DS), None)
+    return DnsAnswer(
+        *(rcode, tuple(texts), target, tuple(addresses), has_zone),
+        caa=tuple(caa),
+        serial=serial_in(message),
+        ds=tuple(rdata.to_digestable() for rdata in ds or ()),
+        ds_ttl=0 if ds is None else ds.ttl,
+    )
 
 
 def _cut(

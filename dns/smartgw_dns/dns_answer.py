@@ -15,6 +15,8 @@ class DnsAnswer:
         caa: flags, tag and value of each CAA record.
         authoritative: False if the server does not have the zone.
         without_checks: after a resolver's SERVFAIL, the response code without DNSSEC validation.
+        serial: that of the name's SOA, or None.
+        ds, ds_ttl: the rdata of its DS records in wire format, and their TTL.
     """
 
     rcode: str = "NOERROR"
@@ -24,6 +26,9 @@ class DnsAnswer:
     authoritative: bool = True
     without_checks: str = ""
     caa: tuple[tuple[int, str, str], ...] = ()
+    serial: int | None = None
+    ds: tuple[bytes, ...] = ()
+    ds_ttl: int = 0
 
     @property
     def answers(self) -> bool:

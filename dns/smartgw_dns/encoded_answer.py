@@ -1,6 +1,5 @@
 """Encodes an answer once for all names that share it."""
 
-import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -11,14 +10,15 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from smartgw_dns.query import HEADER, IN, TYPE_AND_CLASS
+from smartgw_dns.dnssec.proofs import prove
+from smartgw_dns.query import HEADER, TYPE_AND_CLASS
 from smartgw_dns.zones.catalog import ANY, Answer, Catalog, Owned
 from smartgw_dns.zones.names import ASTERISK, name_of, starts
-from smartgw_dns.zones.zone import CNAME, DNAME, Fit, Match, Zone
+from smartgw_dns.zones.zone import CNAME, DNAME, RRSIG, Fit, Match, Zone
 
 MOST_BYTES = 65_535
 # Beyond these dnspython takes longer than for 45 requests: it looks for each end of a name in a
-# dictionary, and makes an object for each record.
+# dictionary, and makes an object for each record. The same holds for answers with signatures.
 _MOST_LABELS, _MOST_RECORDS = 12, 50
 _LAST_TARGET = 0x3FFF
 _AA, _TC = int(dns.flags.AA), int(dns.flags.TC)
@@ -49,19 +49,21 @@ class EncodedAnswer:
 
 
 def write_for(
-    catalog: Catalog, zone: Zone, place: Match, qname: bytes, qtype: int
+    catalog: Catalog, zone: Zone, place: Match, qname: bytes, qtype: int, dnssec: bool = False
 ) -> tuple[EncodedAnswer, bool]:
     """Encode the answer for a name, if possible for all names with the same length and `place`.
 
-    Also return whether the answer may be cached for these.
+    Also return whether the answer may be cached for these. With `dnssec` it has proofs, which
+    hold only for names between the same two neighbours.
     """
     account = account_of(place, qtype)
     alike = _alike(qname, place)
     if alike is not None:
         answer = catalog.lookup_wire(alike, qtype)
         if _serves_all(answer, place) and not _shows(answer, alike, place):
-            return write(answer, alike, account, zone), True
-    own = write(catalog.lookup_wire(qname, qtype), qname, account)
+            return write(prove(answer, qname) if dnssec else answer, alike, account, zone), True
+    answer = catalog.lookup_wire(qname, qtype)
+    own = write(prove(answer, qname) if dnssec else answer, qname, account)
     return own, len(place.key) == len(qname) and place.fit in (Fit.EXACT, Fit.CUT)
 
 
@@ -155,7 +157,9 @@ def _sections(
     """
     body: bytes | None
     if len(starts(qname)) > _MOST_LABELS or any(
-        len(owned.rrset.rdatas) > _MOST_RECORDS for section in sections for owned in section
+        len(owned.rrset.rdatas) > _MOST_RECORDS or owned.rrset.rdtype == RRSIG
+        for section in sections
+        for owned in section
     ):
         body = _long(qname, (owned for section in sections for owned in section))
     else:
@@ -190,9 +194,7 @@ def _long(qname: bytes, shown: Iterable[Owned]) -> bytes:
     begin, body = HEADER + len(qname) + TYPE_AND_CLASS, bytearray()
     places = {qname: HEADER}
     for owned in shown:
-        rrset = owned.rrset
-        fixed = struct.pack("!HHI", rrset.rdtype, IN, rrset.ttl)
-        records = [fixed + len(rdata).to_bytes(2, "big") + rdata for rdata in rrset.rdatas]
+        records = owned.rrset.records(b"")
         place = places.get(owned.owner)
         if place is None:
             place = begin + len(body)

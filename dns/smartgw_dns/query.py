@@ -15,6 +15,7 @@ import dns.rdataclass
 import dns.rdatatype
 
 from smartgw_dns.zones.names import LONGEST, ROOT
+from smartgw_dns.zones.zone import RECORD_HEAD, SOA
 
 NOERROR, FORMERR = int(dns.rcode.NOERROR), int(dns.rcode.FORMERR)
 NOTIMP, NOTAUTH = int(dns.rcode.NOTIMP), int(dns.rcode.NOTAUTH)
@@ -25,12 +26,12 @@ _ONE_QUESTION = bytes((0, 1, 0, 0, 0, 0))
 _OPT_BEGINS = bytes((0, 0, int(dns.rdatatype.OPT)))
 OPT_BYTES = 11  # of an OPT record without options, RFC 6891 6.1.2
 TYPE_AND_CLASS = 4  # octets of a question behind its name
-_IXFR = int(dns.rdatatype.IXFR)
+AXFR, IXFR = int(dns.rdatatype.AXFR), int(dns.rdatatype.IXFR)
+_SOA_NUMBERS = 20  # octets at the end of an SOA, which begin with the serial
 # A query is no longer, with padding, a cookie and a signature, and has no more records.
 _MOST_OCTETS, _MOST_RECORDS = 1_232, 8
 _COUNTS = struct.Struct("!4H")
 _TYPE_AND_CLASS = struct.Struct("!HH")  # of a question; code and length of an option
-_RECORD = struct.Struct("!HHIH")  # type, class, TTL and length of the rdata, behind its owner
 _ANSWER, _AUTHORITY = 1, 2  # sections of a message
 _NO_QUESTION = b"", 0, 0
 _OPT, _TSIG = int(dns.rdatatype.OPT), int(dns.rdatatype.TSIG)
@@ -62,6 +63,15 @@ class Edns:
 
 
 @dataclass(frozen=True, slots=True)
+class QuerySignature:
+    """The TSIG record of a query: its key in lower case, its offset, and that of its rdata."""
+
+    key_name: bytes
+    at: int
+    rdata_at: int
+
+
+@dataclass(frozen=True, slots=True)
 class Query:
     """A question, or an invalid query.
 
@@ -73,6 +83,8 @@ class Query:
         edns: None without an OPT record.
         error: response code for an invalid query, else 0.
         tsig: the TSIG record of the response, which says that the key is unknown.
+        signature: of an otherwise valid query. `error` is NOTAUTH until it is verified.
+        serial: that of the SOA in an IXFR query.
     """
 
     ident: bytes
@@ -83,6 +95,8 @@ class Query:
     edns: Edns | None
     error: int = NOERROR
     tsig: bytes = b""
+    signature: QuerySignature | None = None
+    serial: int | None = None
 
 
 def read(packet: bytes) -> Query | None:
@@ -172,7 +186,6 @@ def other(packet: bytes) -> Query | None:
     error = error or found.error
     tsig = b""
     if not faulty and found.tsig:
-        # What is signed is not for us to verify: whoever signs is told that we have no such key.
         error, tsig = error or NOTAUTH, found.tsig
     qname, qtype, qclass = found.question if found.questions == 1 else _NO_QUESTION
     edns = found.edns
@@ -181,12 +194,13 @@ def other(packet: bytes) -> Query | None:
     if error != NOTIMP and (
         faulty
         or counts[_ANSWER]
-        or (counts[_AUTHORITY] and qtype != _IXFR)
+        or (counts[_AUTHORITY] and qtype != IXFR)
         # Whoever has no question may ask for a cookie (RFC 7873 5.4), and for nothing else.
         or (not qname and (counts[0] or edns is None or not edns.cookie))
     ):
         error, tsig = FORMERR, b""
-    return Query(packet[:2], flags, qname, qtype, qclass, edns, error, tsig)
+    signed = found.signature if error == NOTAUTH else None
+    return Query(packet[:2], flags, qname, qtype, qclass, edns, error, tsig, signed, found.serial)
 
 
 class _Fault(Exception):
@@ -202,6 +216,8 @@ class _Found:
     edns: Edns | None = None
     error: int = NOERROR
     tsig: bytes = b""
+    signature: QuerySignature | None = None
+    serial: int | None = None
 
 
 def _read(packet: bytes, counts: tuple[int, ...], found: _Found) -> None:
@@ -216,8 +232,8 @@ def _read(packet: bytes, counts: tuple[int, ...], found: _Found) -> None:
     last = sum(counts[1:]) - 1
     for number in range(last + 1):
         owner, begin = at, _behind(packet, at)
-        rdtype, rdclass, _, size = _RECORD.unpack_from(packet, begin)
-        at = begin + _RECORD.size + size
+        rdtype, rdclass, _, size = RECORD_HEAD.unpack_from(packet, begin)
+        at = begin + RECORD_HEAD.size + size
         if at > len(packet):
             raise _Fault
         additional = number >= counts[_ANSWER] + counts[_AUTHORITY]
@@ -228,7 +244,11 @@ def _read(packet: bytes, counts: tuple[int, ...], found: _Found) -> None:
         elif rdtype == _TSIG:
             if not additional or number != last or rdclass != _ANY_CLASS:
                 raise _Fault
-            found.tsig = _unknown_key(_name(packet, owner)[0], packet, begin, at)
+            key_name = _name(packet, owner)[0]
+            found.tsig = _unknown_key(key_name, packet, begin, at)
+            found.signature = QuerySignature(key_name.lower(), owner, at - size)
+        elif rdtype == SOA and not additional and size > _SOA_NUMBERS:
+            found.serial = int.from_bytes(packet[at - _SOA_NUMBERS :][:4], "big")
     if at != len(packet):
         raise _Fault
 
@@ -312,7 +332,7 @@ def _unknown_key(owner: bytes, packet: bytes, begin: int, end: int) -> bytes:
     """Return the TSIG record for a response to an unknown key: error BADKEY without a MAC (RFC 8945
     5.2.1).
     """
-    algorithm, at = _name(packet, begin + _RECORD.size)
+    algorithm, at = _name(packet, begin + RECORD_HEAD.size)
     signed, at = packet[at : at + _SIGNED_BYTES], at + _SIGNED_BYTES
     at += 2 + int.from_bytes(packet[at : at + 2], "big")
     ident, at = packet[at : at + 2], at + 4

@@ -3,9 +3,10 @@
 The rules for UDP are in RFC 1035 4.2, RFC 6891, RFC 7873 and RFC 8482.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
+from typing import Protocol
 
 import dns.edns
 import dns.flags
@@ -13,6 +14,8 @@ import dns.message
 import dns.rcode
 
 from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_ours, server_cookie
+from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.encoded_answer import MOST_BYTES, EncodedAnswer, account_of, write, write_for
 from smartgw_dns.query import HEADER, IN, OPT_BYTES, TYPE_AND_CLASS, Edns, Query, other, plain
 from smartgw_dns.rates import Rates, RateVerdict
@@ -26,8 +29,9 @@ from smartgw_dns.zones.catalog import (
     Answer,
     Catalog,
 )
+from smartgw_dns.zones.names import label_rank, parent, rank
 from smartgw_dns.zones.table import BytesMap
-from smartgw_dns.zones.zone import CNAME, Entry, Fit, Match, Zone
+from smartgw_dns.zones.zone import CNAME, NSEC, RRSIG, Entry, Fit, Match, Zone
 
 PAYLOAD = 1_232
 """Octets of UDP that pass unfragmented nearly everywhere, which we take and send at most."""
@@ -46,10 +50,22 @@ _REFUSED = write(OFF_ZONE, b"\0", "refused")
 _NOT_OURS = write(OFF_ZONE, b"\0", "not ours")
 _UNKNOWN = write(UNKNOWN, b"\0", "unknown")
 _CUT = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
-_Known = tuple[bytes, bytes, int, Fit, int]
+_Known = tuple[bytes, bytes, int, Fit, int, bytes | None]
 """What a written answer is kept by: zone, place, type, fit, length of the name. The apex of a zone
-is a name of the zone above, too, which answers for its DS.
+is a name of the zone above, too, which answers for its DS. The last is the result of `_gap`, or
+None without the DO bit.
 """
+Transfer = Iterator[bytes | None]
+"""The messages of a zone transfer. None stands for a short step of work without a message."""
+
+
+class SignedQueries(Protocol):
+    """Answers queries that have a TSIG record."""
+
+    def respond(
+        self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
+    ) -> bytes | Transfer | None:
+        """Return a response of at most `most` octets, a transfer, or None for an unknown key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +84,20 @@ class _Family:
     account: object
     entries: BytesMap[Entry]
     zones: BytesMap[Zone]
+
+
+@dataclass(frozen=True, slots=True)
+class _SignedFamilies:
+    """The families of a query whose proof depends on the neighbours of its name.
+
+    Attributes:
+        above: the rank of the name without its first label.
+        by_gap: by the result of `_gap`.
+    """
+
+    order: NameOrder
+    above: bytes
+    by_gap: dict[bytes, _Family]
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,17 +122,20 @@ class Responder:
     Attributes:
         odd: number of packets without the usual form, which take long.
         unread: number of such UDP packets that were dropped for lack of time.
+        signed: answers secondaries; None if there are none.
     """
 
     def __init__(self, secret: bytes, rate: int, wall: Callable[[], float]) -> None:
         self.rates = Rates(rate)
+        self.signed: SignedQueries | None = None
         self._secret = secret
         self._wall = wall
         self._catalog = Catalog()
         # Three ways to an answer, each slower and for more questions than the one before: by the
         # packet but for its id, by the packet but for its first label, too, and by what decides.
         self._packets: dict[bytes, tuple[bytes, object]] = {}
-        self._families: dict[bytes, _Family] = {}
+        self._families: dict[bytes, _Family | _SignedFamilies] = {}
+        self._family_count = 0
         self._written: dict[_Known, EncodedAnswer] = {}
         self._written_bytes = 0
         self._seen: set[int] = set()
@@ -118,7 +151,7 @@ class Responder:
     def catalog(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._packets.clear()
-        self._families.clear()
+        self._forget_families()
         self._forget_written()
         self._seen.clear()
 
@@ -149,6 +182,9 @@ class Responder:
             return None
         key = packet[HEADER:end].lower()
         family = self._families.get(_family_key(packet, key, end))
+        if isinstance(family, _SignedFamilies):
+            ranked = family.above + label_rank(key[1 : key[0] + 1])
+            family = family.by_gap.get(family.order.floor(ranked))
         if (
             family is None
             or family.entries.get(key) is not None
@@ -189,26 +225,45 @@ class Responder:
         if query.qtype == ANY and not verified:
             # Whoever forges an address gets no more sent there than was sent here.
             most = len(packet)
-        whole = self._message(query, written, address, most, cut=verdict is not _ANSWER)
+        if query.signature is not None and self.signed is not None:
+            room = most if verdict is _ANSWER else 0
+            signed = self.signed.respond(packet, query, address, room, tcp=False)
+            if isinstance(signed, bytes):
+                return signed
+        whole = self.message(query, written, address, most, cut=verdict is not _ANSWER)
         if verdict is _ANSWER and may_keep and written is not None:
             if written.zone is None:
                 self._keep(packet[2:], (whole[2:], account))
             else:
-                self._keep_family(packet, query.qname, whole, written.zone, account)
+                self._keep_family(packet, query, whole, written.zone, account)
         return whole
 
-    def tcp(self, packet: bytes, address: str) -> bytes | None:
-        """Return the response to a TCP message, None if there is none, or LATER."""
+    def tcp(
+        self, packet: bytes, address: str, begin: Callable[[Transfer], None] | None = None
+    ) -> bytes | None:
+        """Return the response to a TCP message, None if there is none, or LATER.
+
+        A zone transfer is passed to `begin` instead, and the result is LATER.
+        """
         query = plain(packet)
         if query is None:
             if not self._has_time():
                 return LATER
             query = self._read(packet)
-        return None if query is None else self.answer(query, address)
+        if query is None:
+            return None
+        if query.signature is not None and self.signed is not None and begin is not None:
+            signed = self.signed.respond(packet, query, address, MOST_BYTES, tcp=True)
+            if isinstance(signed, bytes):
+                return signed
+            if signed is not None:
+                begin(signed)
+                return LATER
+        return self.answer(query, address)
 
-    def answer(self, query: Query, address: str) -> bytes:
-        """Return the response to a parsed query, of any length."""
-        return self._message(query, self._look(query), address, MOST_BYTES)
+    def answer(self, query: Query, address: str, most: int = MOST_BYTES) -> bytes:
+        """Return the response to a parsed query, of at most `most` octets."""
+        return self.message(query, self._look(query), address, most)
 
     # ---- what is kept ----
 
@@ -227,18 +282,32 @@ class Responder:
         self._packets[asked] = answer
 
     def _keep_family(
-        self, packet: bytes, qname: bytes, whole: bytes, zone: Zone, account: object
+        self, packet: bytes, query: Query, whole: bytes, zone: Zone, account: object
     ) -> None:
-        end = HEADER + len(qname)
-        if len(self._families) >= _MOST_FAMILIES:
-            self._families.clear()
-        self._families[_family_key(packet, qname.lower(), end)] = _Family(
+        key = query.qname.lower()
+        end = HEADER + len(key)
+        if self._family_count >= _MOST_FAMILIES:
+            self._forget_families()
+        self._family_count += 1
+        family = _Family(
             whole[2:HEADER],
             whole[end + TYPE_AND_CLASS :],
             account,
             zone.entries,
             self._catalog.zones,
         )
+        asked = _family_key(packet, key, end)
+        if isinstance(zone, SignedZone) and query.edns is not None and query.edns.dnssec_ok:
+            known = self._families.get(asked)
+            if not isinstance(known, _SignedFamilies):
+                known = self._families[asked] = _SignedFamilies(zone.order, rank(parent(key)), {})
+            known.by_gap[_gap(zone, key)] = family
+        else:
+            self._families[asked] = family
+
+    def _forget_families(self) -> None:
+        self._families.clear()
+        self._family_count = 0
 
     def _keep_written(self, known: _Known, written: EncodedAnswer) -> None:
         self._written_bytes += len(written.body) + len(written.short_body)
@@ -295,8 +364,11 @@ class Responder:
         place = zone.place(key)
         # What has not this type at all is told alike of every type that is not there.
         lacks = _lacks(place, key, qtype) or self._leads_nowhere(place, qname, qtype)
-        kind = 0 if lacks else qtype
-        known = (zone.origin, place.key, kind, place.fit, len(qname))
+        kind = 0 if lacks and qtype not in (NSEC, RRSIG) else qtype
+        gap = None
+        if query.edns is not None and query.edns.dnssec_ok:
+            gap = b"" if place.fit is Fit.EXACT else _gap(zone, key)
+        known = (zone.origin, place.key, kind, place.fit, len(qname), gap)
         return self._written.get(known) or _Sought(zone, place, known, account_of(place, qtype))
 
     def _leads_nowhere(self, place: Match, qname: bytes, qtype: int) -> bool:
@@ -309,8 +381,9 @@ class Responder:
         return last.fit is Fit.CUT or (last.fit is not Fit.DNAME and not last.entry.get(qtype))
 
     def _write(self, sought: _Sought, query: Query) -> EncodedAnswer:
+        dnssec = query.edns is not None and query.edns.dnssec_ok
         written, may_keep = write_for(
-            self._catalog, sought.zone, sought.place, query.qname, query.qtype
+            self._catalog, sought.zone, sought.place, query.qname, query.qtype, dnssec
         )
         if may_keep:
             self._keep_written(sought.known, written)
@@ -318,7 +391,7 @@ class Responder:
 
     # ---- the message ----
 
-    def _message(
+    def message(
         self,
         query: Query,
         written: EncodedAnswer | None,
@@ -327,6 +400,7 @@ class Responder:
         *,
         cut: bool = False,
     ) -> bytes:
+        """Return a response with these records, or with TC if they exceed `most` octets."""
         edns = query.edns
         opt = b""
         if edns is not None:
@@ -377,6 +451,11 @@ class Responder:
             return opt
         mine = server_cookie(self._secret, cookie, address.encode(), int(self._wall()))
         return opt[: -CLIENT_BYTES - SERVER_BYTES] + cookie + mine
+
+
+def _gap(zone: Zone, key: bytes) -> bytes:
+    """Return a value that is the same for all names between two neighbours of a signed zone."""
+    return zone.order.floor(rank(key)) if isinstance(zone, SignedZone) else b""
 
 
 def _lacks(place: Match, key: bytes, qtype: int) -> bool:

@@ -8,13 +8,14 @@ import asyncio
 import contextlib
 import logging
 import socket
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
 from smartgw_dns.rates import network
-from smartgw_dns.respond import LATER, Responder
+from smartgw_dns.respond import LATER, Responder, Transfer
 
 _MOST_PACKET = 4_096
 """Octets of a datagram that are read; a query that is longer is cut, and then malformed."""
@@ -32,6 +33,11 @@ _LEAST_IDLE_SECONDS = 1.0
 _SWEEP_SECONDS = 1.0
 _LATER_SECONDS = 0.1
 """Until a message is tried again that there was no time for."""
+TRANSFER_SECONDS = 900.0
+"""A zone transfer is aborted after so long."""
+_LEAST_SLICE, _MOST_SLICE, _TRANSFER_SHARE = 0.000_02, 0.005, 0.25
+"""In each turn of the loop, transfers get this share of the time that all else took, within these
+seconds. So a query waits little, and transfers advance under load."""
 _BACKLOG = 256
 _UDP_BUFFER = 4 << 20
 # Of Linux; the first two have no names before Python 3.12 and 3.14.
@@ -129,6 +135,7 @@ class Server:
         self.addresses: list[tuple[str, int]] = [sock.getsockname()[:2] for sock in self._datagram]
         self._listening: list[asyncio.Server] = []
         self._sweeping: asyncio.TimerHandle | None = None
+        self._sending: dict[_Connection, None] = {}
 
     async def start(self) -> None:
         """Start to serve."""
@@ -176,6 +183,23 @@ class Server:
             return False
         oldest.end()
         return True
+
+    def send_soon(self, connection: "_Connection") -> None:
+        """Let the transfer of a connection take turns with the others."""
+        if not self._sending:
+            self.loop.call_soon(self._send, time.perf_counter())
+        self._sending[connection] = None
+
+    def _send(self, paused_at: float) -> None:
+        now = time.perf_counter()
+        until = now + min(max((now - paused_at) * _TRANSFER_SHARE, _LEAST_SLICE), _MOST_SLICE)
+        connection = next(iter(self._sending))
+        goes_on = connection.send_transfer(until)
+        del self._sending[connection]
+        if goes_on:
+            self._sending[connection] = None
+        if self._sending:
+            self.loop.call_soon(self._send, time.perf_counter())
 
     def _sweep(self) -> None:
         """Close idle connections."""
@@ -266,6 +290,8 @@ class _Connection(asyncio.BufferedProtocol):
         "_later",
         "_paused",
         "_server",
+        "_transfer",
+        "_transfer_deadline",
         "deadline",
         "network",
         "transport",
@@ -280,7 +306,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._later = False
         self._paused = False
         self._address = ""
-        self.deadline = 0.0
+        self._transfer: Transfer | None = None
+        self.deadline = self._transfer_deadline = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -325,6 +352,36 @@ class _Connection(asyncio.BufferedProtocol):
             self._wait()
             self._work()
 
+    def send_transfer(self, until: float) -> bool:
+        """Go on with the transfer until a time of `perf_counter`. Return whether more can be sent.
+
+        Only a client that does not read counts as idle.
+        """
+        if self._transfer is None or self._choked or self.transport.is_closing():
+            return False
+        if self._server.loop.time() > self._transfer_deadline:
+            self.end()
+            return False
+        self._wait()
+        try:
+            for message in self._transfer:
+                if message is not None:
+                    self.transport.write(len(message).to_bytes(_LENGTH_BYTES, "big") + message)
+                    self._server.counts.answered_tcp += 1
+                if self._choked or self.transport.is_closing() or time.perf_counter() >= until:
+                    return True
+        except Exception:  # one transfer must not stop the others
+            _log.exception("DNS: a transfer to %s failed", self._address)
+            self.end()
+        self._transfer = None
+        self._server.loop.call_soon(self._work)
+        return False
+
+    def _begin(self, transfer: Transfer) -> None:
+        self._transfer = transfer
+        self._transfer_deadline = self._server.loop.time() + TRANSFER_SECONDS
+        self._server.counts.queries_tcp += 1
+
     def _wait(self) -> None:
         """Start the idle timeout."""
         server = self._server
@@ -333,6 +390,7 @@ class _Connection(asyncio.BufferedProtocol):
         self.deadline = server.loop.time() + server.idle
 
     def _forget(self) -> None:
+        self._transfer = None
         server = self._server
         if self not in server.connections:
             return
@@ -342,10 +400,16 @@ class _Connection(asyncio.BufferedProtocol):
             del server.of_network[self.network]
 
     def _work(self) -> None:
+        if self not in self._server.connections:
+            return
+        if self._transfer is None:
+            self._answer()
+        else:
+            self._server.send_soon(self)
+
+    def _answer(self) -> None:
         """Answer complete messages, a limited number at a time, and only while the client reads."""
         server = self._server
-        if self not in server.connections:
-            return
         answers: list[bytes] = []
         buffer, at, octets = self._buffer, 0, 0
         most_odd = server.responder.odd + _ODD_A_TURN
@@ -355,7 +419,11 @@ class _Connection(asyncio.BufferedProtocol):
                 break
             if server.responder.odd >= most_odd:
                 break
-            answer = server.responder.tcp(buffer[at + _LENGTH_BYTES : end], self._address)
+            packet = buffer[at + _LENGTH_BYTES : end]
+            answer = server.responder.tcp(packet, self._address, self._begin)
+            if self._transfer is not None:
+                at = end
+                break
             later = answer == LATER
             if later:
                 break

@@ -14,10 +14,13 @@ from pydantic import Field
 
 from smartgw.api.answers import ApiError, BadBody, Fault, Faults, parameter
 from smartgw.api.forms.base import Model, NextCursor, Page, StoredObject, StoredPage
+from smartgw.api.forms.dnssec import ZoneAtSecondary
 from smartgw.api.operations import Call
 from smartgw.api.records import etag_of, updated_at
 from smartgw.api.resolve import Flag
+from smartgw.nameserver import Nameserver
 from smartgw.state.zones import Version
+from smartgw_dns.dnssec.signing import SigningState
 from smartgw_dns.zones import master, provider_files
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.changes import Effect
@@ -59,12 +62,34 @@ class DryRun(Model):
     )
 
 
+class ZoneDeletion(DryRun):
+    """How to delete a zone."""
+
+    force: Flag = Field(
+        default="false",
+        description="`true` deletes a signed zone even if resolvers may have its DS.",
+        examples=["false"],
+    )
+
+
+class ZoneExport(Model):
+    """What a master file contains."""
+
+    signed: Flag = Field(
+        default="false",
+        description="`true` adds the keys, signatures and NSEC records of a signed zone.",
+        examples=["false"],
+    )
+
+
 class ZoneBrief(StoredObject):
     """A zone in a list."""
 
     zone: str = Field(examples=["example.com."])
     serial: int = Field(ge=0, examples=[1_800_000_000])
     records: int = Field(ge=0, examples=[42])
+    dnssec: SigningState = Field(examples=["unsigned"])
+    secondaries: list[ZoneAtSecondary]
 
 
 class ZoneList(StoredPage):
@@ -361,7 +386,12 @@ def addresses_of(texts: Sequence[str]) -> dict[int, tuple[bytes, ...]]:
 def is_dry(call: Call) -> bool:
     """Return whether the request is a dry run."""
     query: DryRun = call.query
-    return query.dry_run in ("1", "true")
+    return is_set(query.dry_run)
+
+
+def is_set(flag: str) -> bool:
+    """Return whether a flag of a query is true."""
+    return flag in ("1", "true")
 
 
 # ---- what a zone becomes ----
@@ -424,19 +454,21 @@ def master_file(zone: Zone) -> bytes:
 # ---- what is shown ----
 
 
-def brief(version: Version) -> dict[str, Any]:
+def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
     """Return a zone for a list."""
     zone = version.zone
     return {
         "zone": text_of(zone.origin),
         "serial": zone.serial,
         "records": zone.records,
+        "dnssec": version.signed.signing.state if version.signed else SigningState.UNSIGNED,
+        "secondaries": [*dns.secondaries.of_zone(zone.origin)] if dns.secondaries else [],
         "etag": etag_of(version.head),
         "updated_at": updated_at(version.head),
     }
 
 
-def zone_json(version: Version) -> dict[str, Any]:
+def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
     """Return a zone with all its properties."""
     apex = version.zone.apex
     soa, servers = apex.get(SOA), apex.get(NS)
@@ -444,7 +476,7 @@ def zone_json(version: Version) -> dict[str, Any]:
     assert servers is not None
     words = rdata_text(SOA, soa.rdatas[0]).split(" ")
     return {
-        **brief(version),
+        **brief(version, dns),
         "nameservers": [rdata_text(NS, rdata) for rdata in servers.rdatas],
         "contact": words[1],
         "ttl": soa.ttl,

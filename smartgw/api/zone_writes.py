@@ -6,7 +6,15 @@ refused with 400, 409, 412 or 503.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
@@ -29,13 +37,16 @@ from smartgw.state.durable import Conflict, StateUnavailable
 from smartgw.state.zone_records import ZoneHead, head_key, part_key
 from smartgw.state.zone_store import ZoneStore
 from smartgw.state.zones import Version
+from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
+from smartgw_dns.dnssec.signed_zone import SignedZone, check_signable
+from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.doh_json import differences_json, octets_of
-from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.changes import Differences, compare, compare_whole
 from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import DNAME, NS, Zone
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -53,6 +64,7 @@ _CATCH_UP: Final = 2.0
 """Seconds to wait for a concurrent change before the next attempt."""
 _TURN: Final = 5.0
 """Maximum time that a write waits for earlier writes to the same zone."""
+_CONTENDED: Final = "others changed the zone at the same time, again and again; nothing is stored"
 _UNKNOWN: Final = "the zones are not known yet, for the bus has not been there"
 
 
@@ -110,6 +122,7 @@ class ZoneWrites:
         exists: Callable[[Version | None], bool] | None = None,
         large: bool = False,
         whole: bool = False,
+        force: bool = False,
     ) -> Reply:
         """Apply the change that `make` plans, if the request's conditions hold.
 
@@ -117,6 +130,7 @@ class ZoneWrites:
             exists: returns whether the changed object exists, by default the zone.
             large: the request is large, so it is processed in a thread.
             whole: the new zone replaces all of the old one.
+            force: delete a signed zone whatever its parent has.
         """
         async with self._turn(origin) if not dry_run else contextlib.nullcontext():
             match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
@@ -133,20 +147,25 @@ class ZoneWrites:
                 if before is not None and plan.zone is before.zone and over is None:
                     return _reply(origin, before, plan, _NOTHING, dry_run=dry_run)
                 large = large or _is_large(before, plan.zone)
+                await self._work(large, _check_signed, dns.zones.catalog, before, plan)
+                ends_signing = plan.zone is None and dns.keys.signing(origin) is not None
+                if ends_signing and not force:
+                    dns.hasten(origin)
+                    with _refusals():
+                        await dns.keys.check_end(origin, store=False)
                 told = await self._work(large, _compared, dns.zones.catalog, before, plan)
                 if dry_run:
                     return await self._told(large, origin, before, plan, told, dry_run=True)
                 try:
-                    after = await _store(dns, origin, before, plan, over)
+                    with _refusals():
+                        if ends_signing:
+                            await dns.keys.set_ds(origin, None)
+                        after = await _store(dns, origin, before, plan, over)
                 except Conflict:
                     if match is not None or none_match is not None:
                         message = "somebody else changed the zone at this moment; read it again"
                         raise ApiError(412, "precondition_failed", message) from None
                     continue
-                except StateUnavailable as error:
-                    raise not_stored(error) from None
-                except EditRefused as error:
-                    raise _refused(error) from None
                 what = {"zone": text_of(origin), **(subject or {})}
                 large = large or _is_long(told)
                 states = await self._work(large, _states, before, after, told)
@@ -155,8 +174,17 @@ class ZoneWrites:
                 return await self._told(
                     large, origin, after, plan, told, dry_run=False, status=status
                 )
-            message = "others changed the zone at the same time, again and again; nothing is stored"
-            raise ApiError(409, "conflict", message)
+            raise ApiError(409, "conflict", _CONTENDED)
+
+    async def take_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
+        """Change the keys of a zone, again after a conflict. Raises ApiError."""
+        async with self._turn(origin):
+            for _ in range(_ATTEMPTS):
+                dns = self._writable()
+                await self._newest(dns, origin, dry_run=False)
+                with contextlib.suppress(Conflict), _refusals():
+                    return await step(dns)
+            raise ApiError(409, "conflict", _CONTENDED)
 
     def is_stored(self, origin: bytes) -> bool:
         """Return whether the store has a record of this zone, even an unreadable one."""
@@ -233,12 +261,10 @@ class ZoneWrites:
 
     async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
         """Run long work in a thread. An invalid zone becomes an ApiError."""
-        try:
+        with _refusals():
             if large:
                 return await self._dns().aside.run(work, *args, **kw)
             return work(*args, **kw)
-        except EditRefused as error:
-            raise _refused(error) from None
 
 
 async def _look(store: ZoneStore, *, dry_run: bool) -> None:
@@ -250,9 +276,32 @@ async def _look(store: ZoneStore, *, dry_run: bool) -> None:
             raise not_stored(error) from None
 
 
-def _refused(error: EditRefused) -> ApiError:
-    more = {"rule": error.why.value, "name": text_of(error.owner)}
-    return ApiError(409, "zone_rule", str(error), more=more)
+@contextlib.contextmanager
+def _refusals() -> Iterator[None]:
+    """Convert the reasons why a change is not stored to ApiError."""
+    try:
+        yield
+    except EditRefused as error:
+        more = {"rule": error.why.value, "name": text_of(error.owner)}
+        raise ApiError(409, "zone_rule", str(error), more=more) from None
+    except UnsafeStep as error:
+        raise ApiError(409, error.reason, str(error)) from None
+    except StateUnavailable as error:
+        raise not_stored(error) from None
+
+
+def _check_signed(catalog: Catalog, before: Version | None, plan: Plan) -> None:
+    """Check that a plan leaves signed zones valid (8.11). Raises EditRefused, UnsafeStep."""
+    zone, changes = plan.zone, plan.changes
+    if zone is None:
+        return
+    if before is None and catalog.zones.get(zone.origin) is None:
+        if isinstance(above := own_parent(catalog, zone.origin), SignedZone):
+            check_delegation(above, zone)
+    elif before is not None and before.signed is not None:
+        if changes is None or any(change.rdtype in (NS, DS, DNAME) for change in changes):
+            check_children(catalog, zone)
+        check_signable(zone, None if changes is None else [one.owner.lower() for one in changes])
 
 
 def edited(before: Version | None, changes: Sequence[Change]) -> Plan:

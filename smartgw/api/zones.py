@@ -11,6 +11,7 @@ from aiohttp import web
 from smartgw.api import models, zone_forms
 from smartgw.api.answers import ApiError, Faults, parameter, unchanged
 from smartgw.api.audit import Audit
+from smartgw.api.dnssec import DnssecApi
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import etag_of, tags_of
 from smartgw.api.zone_forms import (
@@ -23,6 +24,7 @@ from smartgw.api.zone_forms import (
     cursor_of,
     following,
     is_dry,
+    is_set,
     master_file,
     origin_of,
     page_of,
@@ -123,7 +125,7 @@ DELETE_ZONE = Operation(
     "zones",
     Access.SERVICE,
     (_DONE, _CLASH, _AWAY),
-    query=zone_forms.DryRun,
+    query=zone_forms.ZoneDeletion,
     versioned=True,
 )
 LIST_RRSETS = Operation(
@@ -183,6 +185,7 @@ EXPORT_ZONE = Operation(
     "zones",
     Access.SERVICE,
     (ResponseSpec(200, "The master file."), _AWAY),
+    query=zone_forms.ZoneExport,
     versioned=True,
     media_type=MASTER,
 )
@@ -262,6 +265,7 @@ class ZonesApi:
             (EXPORT_ZONE, self._export),
             (IMPORT_ZONE, self._import),
             (PUT_APP_WILDCARDS, self._put_app_wildcards),
+            *DnssecApi(self._writes, audit).bounds,
         )
 
     # ---- zones ----
@@ -278,7 +282,7 @@ class ZonesApi:
         versions = (dns.zones.version(origin) for _, origin in found[: page.limit])
         return Reply(
             {
-                "zones": [brief(version) for version in versions if version is not None],
+                "zones": [brief(version, dns) for version in versions if version is not None],
                 "next_cursor": found[page.limit - 1][0].partition(".")[2] if more else None,
                 "age_seconds": round(durable.age or 0.0, 3),
             },
@@ -290,7 +294,7 @@ class ZonesApi:
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
             return Reply(None, 304, etag)
-        return Reply(zone_json(version), 200, etag)
+        return Reply(zone_json(version, self._writes.known()), 200, etag)
 
     async def _put(self, call: Call) -> Reply:
         origin, wanted = origin_of(call), call.body
@@ -333,7 +337,13 @@ class ZonesApi:
             return Plan(None, None)
 
         return await self._writes.change(
-            call, origin, make, action="zone.delete", dry_run=is_dry(call), whole=True
+            call,
+            origin,
+            make,
+            action="zone.delete",
+            dry_run=is_dry(call),
+            whole=True,
+            force=is_set(call.query.force),
         )
 
     # ---- rrsets ----
@@ -429,11 +439,12 @@ class ZonesApi:
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
             return Reply(None, 304, etag)
+        zone = version.served if is_set(call.query.signed) else version.zone
         # Parts has a zone of many octets, also in few records.
-        if version.zone.records > LARGE or version.contents:
-            text = await self._writes.known().aside.run(master_file, version.zone)
+        if zone.records > LARGE or version.contents or zone is version.signed:
+            text = await self._writes.known().aside.run(master_file, zone)
         else:
-            text = master_file(version.zone)
+            text = master_file(zone)
         fields = {"ETag": f'"{etag}"'}
         return web.Response(body=text, content_type=MASTER, headers=fields)
 

@@ -3,7 +3,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from smartgw.certificates.held_order import NotOrdered
@@ -12,6 +12,7 @@ from smartgw.domains.public_suffixes import registered
 from smartgw.nameserver import Nameserver
 from smartgw.state.durable import Conflict, StateUnavailable
 from smartgw_dns.authority import Authority
+from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_name
@@ -89,14 +90,18 @@ class DnsProofs:
 
     async def shown(self, name: str, values: Collection[str]) -> None:
         """Wait until all name servers return these values. Raises NotOrdered if some do not."""
-        if self._others_zone(name) is None:
+        ours = self._others_zone(name) is None
+        if ours:
             await asyncio.sleep(SPREAD)
-            return
         wanted = {value.encode() for value in values}
         for _ in range(_LOOKS):
-            told = await self._authority.ask(name, "TXT", registered(name))
-            late = [server for server, said in told.servers.items() if not wanted <= {*said.texts}]
-            if told.servers and not late:
+            servers: Mapping[str, DnsAnswer] = {}
+            if not ours:
+                servers = (await self._authority.ask(name, "TXT", registered(name))).servers
+            elif (origin := self._origin(name)) is not None:
+                servers = await self._nameserver().ask_secondaries(origin, name, "TXT")
+            late = [server for server, said in servers.items() if not wanted <= {*said.texts}]
+            if (servers or ours) and not late:
                 return
             await asyncio.sleep(SPREAD)
         raise NotOrdered(f"{ProofFault.NOT_EVERYWHERE}: {', '.join(late) or 'no name server'}")

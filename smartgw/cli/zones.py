@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from smartgw.cli import CommandError, known
+from smartgw.cli import CommandError, known, zones_dnssec
 from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
@@ -25,12 +25,12 @@ from smartgw.cli.endpoint import (
     outdated,
     pages,
 )
-from smartgw.cli.layout import MAX_ROWS, clean, listing, show, table, tell
+from smartgw.cli.layout import MAX_ROWS, clean, duration, listing, show, table, tell
 from smartgw.cli.parser import argument
 from smartgw.errors import counted
 from smartgw_dns.zones.provider_files import apex_of
 
-HELP = "zones of the DNS: list, show, import, export, set, delete, diff"
+HELP = "zones of the DNS: list, show, import, set, delete, sign, check"
 EXAMPLES = f"""\
 Without an action the zones are listed. Every change tells the answers that it changes, those of
 other names too; with --dry-run it is told and not made. What is changed is in force at every
@@ -50,6 +50,8 @@ examples:
   smartgw zones export example.com > example.com.zone
   smartgw zones wildcard 192.0.2.10 2001:db8::10
   smartgw zones delete example.com www A
+  smartgw zones sign example.com
+  smartgw zones check example.com
 """
 ZONES = "/api/v3/dns/zones"
 MASTER = "text/dns"
@@ -97,6 +99,7 @@ ACTIONS = {
         *(_DRY_RUN, _ZONE),
         argument("name", metavar="NAME", nargs="?"),
         argument("type", metavar="TYPE", nargs="?"),
+        argument("--force", action="store_true", help="a signed zone, even if its parent has a DS"),
     ),
     "import": action(
         "make zones of master files, or replace them",
@@ -111,6 +114,7 @@ ACTIONS = {
         "a zone as a master file",
         _ZONE,
         argument("--output", "-o", metavar="FILE", type=Path, help="instead of stdout"),
+        argument("--signed", action="store_true", help="with keys, signatures and NSEC records"),
     ),
     "diff": action(
         "what the import of a file would change",
@@ -122,11 +126,14 @@ ACTIONS = {
         _DRY_RUN,
         argument("addresses", metavar="ADDRESS", nargs="+"),
     ),
+    **zones_dnssec.ACTIONS,
 }
 
 
 def run(args: argparse.Namespace) -> int:
     gateways = endpoints(args)
+    if args.action in zones_dnssec.ACTIONS:
+        return zones_dnssec.run(gateways, _dotted(args.zone), _path(args.zone), args)
     match args.action:
         case "list":
             _list(gateways, args)
@@ -160,7 +167,9 @@ def _write(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> ApiAnsw
             body = {"ttl": args.ttl, "rdata": args.rdata}
             return ask_any(gateways, "PUT", f"{_place(args)}{query}", body)[1]
         case "delete" if args.name is None:
-            return ask_any(gateways, "DELETE", f"{path}{query}")[1]
+            if args.force:
+                query += "&force=true" if query else "?force=true"
+            return zones_dnssec.advised(ask_any(gateways, "DELETE", f"{path}{query}")[1], args.zone)
         case "delete":
             if args.type is None:
                 raise CommandError("name a type behind the name, or neither for the whole zone")
@@ -177,12 +186,26 @@ def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
 
 
 def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = [
-        (zone["zone"], str(zone["serial"]), str(zone["records"]), zone["updated_at"])
-        for zone in zones
-    ]
+    columns = {"ZONE": "zone", "SERIAL": "serial", "RECORDS": "records", "CHANGED": "updated_at"}
+    if any(zone.get("dnssec", "unsigned") != "unsigned" for zone in zones):
+        columns["DNSSEC"] = "dnssec"
+    rows = [[str(zone[member]) for member in columns.values()] for zone in zones]
     nothing = "no zone is there; smartgw zones make ZONE --nameserver NAME"
-    return listing(("ZONE", "SERIAL", "RECORDS", "CHANGED"), rows, nothing)
+    yield from listing([*columns], rows, nothing)
+    copies = [(zone["zone"], one) for zone in zones for one in zone.get("secondaries", ())]
+    if copies:
+        copies.sort(key=lambda copy: copy[1]["behind_seconds"] is None)
+        rows = [
+            [zone, one["address"], str(one["serial"] or "-"), _lag(one)] for zone, one in copies
+        ]
+        yield from ("", *listing(("ZONE", "SECONDARY", "SERIAL", "STATE"), rows, ""))
+
+
+def _lag(secondary: Mapping[str, Any]) -> str:
+    behind, last = secondary["behind_seconds"], secondary["last_transfer"]
+    state = "current" if behind is None else f"behind for {duration(behind)}"
+    transfer = last and f"{last['kind'].upper()} {duration(last['age_seconds'])} ago"
+    return "; ".join(filter(None, (state, secondary["fault"], transfer)))
 
 
 def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
@@ -214,7 +237,8 @@ def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
 
 
 def _export(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
-    answer = ask_any(gateways, "GET", f"{_path(args.zone)}/file", None, {"Accept": MASTER})[1]
+    path = f"{_path(args.zone)}/file{'?signed=true' if args.signed else ''}"
+    answer = ask_any(gateways, "GET", path, None, {"Accept": MASTER})[1]
     text: bytes = known.found(gateways, _dotted(args.zone), answer)
     try:
         if args.output is not None:

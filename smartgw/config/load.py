@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
+from smartgw.config.dns import tsig_secret
 from smartgw.config.fields import Settings
 from smartgw.config.values import REFUSED, shown, split_host_port
 from smartgw_hosts import keyfile
@@ -34,7 +35,9 @@ OTHER_VARIABLES = re.compile(
     r"SMARTGW_(CONFIG|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 MAX_FILE_BYTES = 1 << 20
+_TSIG_KEY = ("dns", "secondary", "key_file")
 _SECRETS = {
+    _TSIG_KEY: 0o600,
     ("bus", "nkey_seed_file"): 0o600,
     ("store", "password_file"): 0o600,
     ("certs", "external_accounts", "key_file"): 0o600,
@@ -282,6 +285,12 @@ def _file_faults(values: dict[str, Any], *, thorough: bool) -> Iterator[tuple[Pl
             yield from ((place, *fault) for fault in faults)
         elif key == ("auth", "issuer", "jwks_file"):
             yield from ((place, *fault) for fault in _key_set_faults(Path(value)))
+        elif key == _TSIG_KEY:
+            try:
+                tsig_secret(Path(value).read_bytes())
+            except (OSError, ValueError):
+                remedy = "write only the line that `openssl rand -base64 32` prints"
+                yield place, f"{shown(value)} has no readable secret of 16 bytes or more", remedy
         elif key in _SEEDS:
             try:
                 keyfile.load(value)

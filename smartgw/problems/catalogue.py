@@ -116,6 +116,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "Clients of this domain get no answer from {app}.",
         "{next}",
     ),
+    ProblemId.DS_MISMATCH: _Text(
+        CRITICAL,
+        "The DS at the parent matches no key of {zones}.",
+        "Validating resolvers fail for all names there.",
+        "Give the registrar the DS that this shows: smartgw zones check {zone}",
+    ),
     ProblemId.ENROLMENT_REJECTED: _Text(
         WARNING,
         "The enrolment file is rejected: {why}.",
@@ -139,6 +145,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{gateway} refuses generation {generation}: {reason}.",
         "It serves the apps of that change as before, unlike other gateways.",
         "smartgw gateways says why. To undo the change: smartgw rollback {generation}",
+    ),
+    ProblemId.GATEWAY_CLOCK: _Text(
+        WARNING,
+        "The clock of this gateway is {minutes} minutes {side} that of the bus.",
+        "It renews no DNS signatures, and secondaries may refuse it.",
+        "On both machines: timedatectl set-ntp true",
     ),
     ProblemId.GATEWAY_OUTDATED: _Text(
         WARNING,
@@ -236,6 +248,18 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "The old values stay in force.",
         "On the machine of {gateway}: systemctl try-restart 'smartgw@*'",
     ),
+    ProblemId.SECONDARY_LAGGING: _Text(
+        WARNING,
+        "DNS secondaries are behind: {servers}. {first} lacks {zones}, and {why}.",
+        "They answer with old records, or not at all. Certificates and DNSSEC keys wait.",
+        "Read the log of the secondary. For the serials: smartgw zones",
+    ),
+    ProblemId.SIGNATURES_EXPIRING: _Text(
+        WARNING,
+        "The signatures of {zones} were not renewed.",
+        "Secondaries get no refresh from {fresh}. Resolvers fail from {end}.",
+        "A renewal needs the shared state and a right clock. The log says which is missing.",
+    ),
     ProblemId.STATE_DOWN: _Text(
         WARNING,
         "The shared state cannot be followed: {why}.",
@@ -268,7 +292,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ),
     ProblemId.ZONE_REJECTED: _Text(
         WARNING,
-        "{count} DNS zones are not in force as last written: {zones}.",
+        "{count} DNS zones are not in force as last written: {zones} ({why}).",
         "They are answered as before.",
         "The log of the gateway has the error. Write the zone again.",
     ),

@@ -135,6 +135,13 @@ class StateReport(Reported):
         return None
 
 
+class DnsReport(Reported):
+    """The secondaries that a gateway notifies, and the ids of the vault keys that it has."""
+
+    notifies: Annotated[tuple[Name, ...], Field(max_length=1024)] = ()
+    vault_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
+
+
 class GatewayReport(Reported):
     """The report of one gateway.
 
@@ -158,6 +165,7 @@ class GatewayReport(Reported):
     revision: int | None
     mode: Name
     leaving: bool
+    dns: DnsReport | None = None
     forwards: Mapping[Name, int] = {}
     problems: tuple[ReportedProblem, ...]
     places: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()

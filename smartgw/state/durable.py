@@ -158,6 +158,11 @@ class DurableState(Protocol):
         """Count generations as another gateway does. See `Desired.generation`."""
         ...
 
+    @property
+    def bus_time(self) -> float | None:
+        """Unix seconds by the clock of the bus, None if that is unknown."""
+        ...
+
     async def look(self) -> None:
         """Wait until `desired` includes all earlier writes. Raises StateUnavailable."""
         ...

@@ -145,6 +145,7 @@ class BucketFollower:
         fault: why the bucket is not followed, empty while it is.
         lost_at: monotonic time since which it is not followed, or None.
         bucket: the last information from JetStream.
+        clock_offset: Unix time at the bus minus monotonic time here, or None.
         on_absent: called if the bus has no JetStream and never had.
     """
 
@@ -174,6 +175,7 @@ class BucketFollower:
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
+        self.clock_offset: float | None = None
         self.counters: dict[str, int] = dict.fromkeys(("sessions", "sweeps", "gaps"), 0)
         bus.follow(f"{self._inbox}.*", self._delivered, 2 * FIRST_WINDOW)
 
@@ -481,7 +483,10 @@ class BucketFollower:
 
     async def _ask(self, subject: str, question: bytes = b"") -> dict[str, Any]:
         delivery = await self._requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
-        return jetstream.answer(delivery.payload)
+        members = jetstream.answer(delivery.payload)
+        if (sent := jetstream.sent_at(members)) is not None:
+            self.clock_offset = sent - time.monotonic()
+        return members
 
     def _soon(self) -> float:
         return min(SOON, self._reconcile) * random.random()

@@ -189,6 +189,14 @@ def bucket_of(members: Mapping[str, Any]) -> Bucket:
         raise JetStreamError(0, "not the description of a bucket") from None
 
 
+def sent_at(members: Mapping[str, Any]) -> float | None:
+    """Return the server's time in a response as Unix seconds, or None if it has none."""
+    try:
+        return datetime.fromisoformat(members["ts"]).timestamp()
+    except (KeyError, TypeError, ValueError):
+        return None
+
+
 def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
     """Return the prefix for writes.
 

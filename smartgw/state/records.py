@@ -65,6 +65,7 @@ from smartgw.state.rule_records import (
 from smartgw.state.zone_records import (
     HEADS,
     PARTS,
+    SIGNED,
     ZoneHead,
     ZonePart,
     head_key,
@@ -555,5 +556,9 @@ _READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
     RecordKind.TOKENS: token_of,
     RecordKind.KEYS: key_of_members,
 }
-FORMS: Final[Mapping[str, int]] = {**dict.fromkeys(_READERS, 1), RecordKind.APPS: WITH_TERMS}
+FORMS: Final[Mapping[str, int]] = {
+    **dict.fromkeys(_READERS, 1),
+    RecordKind.APPS: WITH_TERMS,
+    RecordKind.ZONES: SIGNED,
+}
 """For each kind that this gateway reads, the highest version of its form."""

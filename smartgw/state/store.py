@@ -181,6 +181,12 @@ class Store:
         return None if self._restored_at is None else max(0.0, time.time() - self._restored_at)
 
     @property
+    def bus_time(self) -> float | None:
+        """See `durable.DurableState`."""
+        offset = self._follower.clock_offset
+        return None if offset is None else time.monotonic() + offset
+
+    @property
     def counters(self) -> dict[str, int]:
         """Return the numbers of changes, reads and writes for metrics."""
         return {**self._view.counters, **self._follower.counters, **self._counters}

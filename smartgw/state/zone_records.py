@@ -7,10 +7,11 @@ in force. Parts are never overwritten.
 import base64
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields
 from functools import lru_cache
 from typing import Any, Final
 
+from smartgw_dns.dnssec.signing import AtParent, Signing, ZoneKey
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import RecordRefused, read_name
 from smartgw_dns.zones.zone_storage import MOST_PLACES
@@ -22,11 +23,14 @@ MOST_CONTENT: Final = 42_000
 """Octets of one value; what lies in one place may take several parts."""
 ID_BYTES: Final = 10
 """Of the name of a part, which chance makes: never that of another."""
+SIGNED: Final = 2
+"""The version of the head of a signed zone. A gateway that cannot sign must not serve it."""
 
 _ID = re.compile(r"[0-9a-v]{16}\Z")
 _HEAD_MEMBERS = frozenset(("v", "zone", "serial", "records", "size", "content", "places"))
 _PART_MEMBERS = frozenset(("v", "zone", "part", "content"))
 _COUNTS = range(1 << 32)
+_DNSKEY_BYTES = 68
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,7 @@ class ZoneHead:
         size: size of the content in bytes.
         content: the SOA, or a small zone as a whole.
         places: for each range of names, its parts in order.
+        signing: its keys, None if it is not signed.
     """
 
     origin: bytes
@@ -47,6 +52,7 @@ class ZoneHead:
     size: int
     content: bytes
     places: tuple[tuple[str, ...], ...] = ()
+    signing: Signing | None = None
 
     @property
     def parts(self) -> frozenset[str]:
@@ -94,7 +100,8 @@ def part_name(nonce: bytes) -> str:
 
 
 def head_members(head: ZoneHead) -> dict[str, Any]:
-    """Return the stored members of a head, without the version."""
+    """Return the stored members of a head. Only those of a signed zone include the version."""
+    signed = {} if head.signing is None else {"v": SIGNED, "signing": _stored(head.signing)}
     return {
         "zone": text_of(head.origin),
         "serial": head.serial,
@@ -102,7 +109,42 @@ def head_members(head: ZoneHead) -> dict[str, Any]:
         "size": head.size,
         "content": base64.b64encode(head.content).decode(),
         "places": head.places,
+        **signed,
     }
+
+
+def _stored(signing: Signing) -> dict[str, Any]:
+    keys = [{**asdict(key), "dnskey": key.dnskey.hex()} for key in signing.keys]
+    return {**asdict(signing), "keys": keys}
+
+
+def _signing_of(value: object) -> Signing:
+    """Parse the result of `_stored`. Raises ValueError."""
+    members = _typed(value, Signing, keys=list)
+    keys = tuple(map(_key_of, members["keys"]))
+    if len(keys) not in (1, 2):
+        raise ValueError("signing: must have one or two keys")
+    return Signing(**{**members, "keys": keys})
+
+
+def _key_of(value: object) -> ZoneKey:
+    members = _typed(value, ZoneKey, dnskey=str, at_parent=str)
+    members["dnskey"] = bytes.fromhex(members["dnskey"])
+    members["at_parent"] = AtParent(members["at_parent"])
+    if len(members["dnskey"]) != _DNSKEY_BYTES:
+        raise ValueError("signing: a key must be ECDSA P-256")
+    return ZoneKey(**members)
+
+
+def _typed(value: object, kind: type[Signing | ZoneKey], **stored_as: type) -> dict[str, Any]:
+    """Return the members of an object that has the fields of `kind`. Raises ValueError."""
+    types: dict[str, Any] = {one.name: one.type for one in fields(kind)} | stored_as
+    if not isinstance(value, dict) or value.keys() != types.keys():
+        raise ValueError(f"signing: must have {', '.join(types)}")
+    for name, member in value.items():
+        if not isinstance(member, types[name]) or (type(member) is int and member not in _COUNTS):
+            raise ValueError(f"signing: {name} is invalid")
+    return dict(value)
 
 
 def part_members(part: ZonePart) -> dict[str, Any]:
@@ -116,7 +158,9 @@ def part_members(part: ZonePart) -> dict[str, Any]:
 
 def head_of(members: Mapping[str, Any]) -> ZoneHead:
     """Parse the result of `head_members`. Raises ValueError."""
-    check_members(members, _HEAD_MEMBERS)
+    signed = members.get("v") == SIGNED
+    check_members(members, _HEAD_MEMBERS | {"signing"} if signed else _HEAD_MEMBERS)
+    signing = _signing_of(members["signing"]) if signed else None
     serial, records, size = counts = [members[n] for n in ("serial", "records", "size")]
     if any(type(count) is not int or count not in _COUNTS for count in counts):
         raise ValueError("serial, records, size: must be 0 to 4294967295")
@@ -126,7 +170,7 @@ def head_of(members: Mapping[str, Any]) -> ZoneHead:
     named = tuple(map(part_names, places))
     if len({name for place in named for name in place}) != sum(map(len, named)):
         raise ValueError("places: two have the same part")
-    return ZoneHead(_origin(members), serial, records, size, content_of(members), named)
+    return ZoneHead(_origin(members), serial, records, size, content_of(members), named, signing)
 
 
 def part_of(members: Mapping[str, Any]) -> ZonePart:

@@ -9,6 +9,7 @@ import logging
 import secrets
 import time
 from collections.abc import Collection, Iterable
+from dataclasses import replace
 from typing import Final
 
 from smartgw.executor import BackgroundExecutor
@@ -26,9 +27,12 @@ from smartgw.state.zone_records import (
     part_name,
 )
 from smartgw.state.zones import Version, Zones
-from smartgw_dns.zones.edits import EditRefused, Why
+from smartgw_dns.dnssec.signed_zone import check_signable
+from smartgw_dns.dnssec.signing import Signing
+from smartgw_dns.zones.edits import EditRefused, Why, next_serial
+from smartgw_dns.zones.names import ROOT
 from smartgw_dns.zones.zone import Zone
-from smartgw_dns.zones.zone_storage import Packed, pack, repack
+from smartgw_dns.zones.zone_storage import Packed, pack, repack, with_serial
 from smartgw_hosts.tasks import end
 
 AT_ONCE: Final = 16
@@ -76,12 +80,19 @@ class ZoneStore:
                 Then the whole zone is written.
 
         Return the head in force. Raises Conflict if the zone has changed, StateUnavailable if it
-        may not be stored, and EditRefused if it is too large, at some 80 MB.
+        may not be stored, and EditRefused if it is too large, at some 80 MB, or cannot be signed.
         """
         found = over or (None if before is None else before.head)
         old = _head(found)
         if over is not None or (old is not None and not self._intact(old)):
             touched = None
+        signing = None if old is None else old.signing
+        if signing is not None:
+            if touched is None and zone.records > LARGE:
+                ttl = await self._aside.run(check_signable, zone)
+            else:
+                ttl = check_signable(zone, touched)
+            signing = replace(signing, ttl=max(ttl, signing.ttl))
         packed = await self._pack(before, zone, touched)
         kept = packed.count and old is not None and len(old.places) == packed.count
         names = dict(enumerate(old.places)) if kept and old is not None else {}
@@ -97,6 +108,7 @@ class ZoneStore:
             packed.size,
             packed.lead,
             tuple(names[number] for number in range(packed.count)),
+            signing,
         )
         if len(encode(head)) > LARGEST:
             raise EditRefused(Why.ZONE_TOO_LARGE, zone.origin)
@@ -114,6 +126,35 @@ class ZoneStore:
             self._delete_soon(self._abandoned(zone.origin))
         await self._in_force(zone.origin, stored.revision)
         return stored
+
+    def head(self, origin: bytes) -> ZoneHead | None:
+        """Return the stored head of a zone, whether or not it is in force."""
+        return _head(self.durable.desired.stored(head_key(origin)))
+
+    async def put_signing(
+        self, origin: bytes, before: Signing | None, after: Signing | None, at: int | None = None
+    ) -> None:
+        """Replace the keys of a zone. The serial rises if the signed zone changes.
+
+        Raises Conflict unless it has the keys `before` and the serial `at`, and StateUnavailable.
+        """
+        found = self.durable.desired.stored(head_key(origin))
+        head = _head(found)
+        if found is None or head is None or head.signing != before or at not in (None, head.serial):
+            raise Conflict(0 if found is None else found.revision)
+        if after == before:
+            return
+        if (before and before.published) != (after and after.published):
+            serial = next_serial(head.serial)
+            head = replace(head, serial=serial, content=with_serial(head.content, serial))
+        stored = await self.durable.write(replace(head, signing=after), found.revision)
+        await self._in_force(origin, stored.revision)
+
+    async def advance(self) -> None:
+        """Raise the generation of the state, and change nothing. Raises StateUnavailable."""
+        part = ZonePart(ROOT, part_name(bytes(ID_BYTES)), b"")
+        await self.durable.write(part)
+        await self.durable.delete(part_key(part.origin, part.name))
 
     async def delete(self, origin: bytes, found: Stored | Skipped) -> None:
         """Delete the zone with the head `found`, whether or not it is in force.

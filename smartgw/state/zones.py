@@ -1,4 +1,4 @@
-"""Builds the zones in force from the store's records (contract 8.4, 8.6).
+"""Builds the zones in force from the store's records (contract 8.4, 8.6, 8.11).
 
 A new version comes into force when its head and all parts are there and valid. Until then the
 previous version stays. A zone without a valid version is unknown, so its names are not denied.
@@ -16,7 +16,9 @@ from typing import Final
 from smartgw import memory
 from smartgw.executor import BackgroundExecutor
 from smartgw.state.desired import Desired, Skipped, Stored
+from smartgw.state.vault import Locked, Vault
 from smartgw.state.zone_records import ZoneHead, ZonePart, head_key, part_key
+from smartgw_dns.dnssec.signed_zone import SignedZone, sign
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, apply, build
 from smartgw_dns.zones.names import text_of
@@ -46,11 +48,20 @@ Contents = tuple[tuple[bytes, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version of a zone, with the record and the contents that it was built from."""
+    """A version of a zone, with the record and the contents that it was built from.
+
+    `zone` has the records that users wrote. `signed` adds keys and signatures, if it has any.
+    """
 
     zone: Zone
     head: Stored
     contents: Contents
+    signed: SignedZone | None = None
+
+    @property
+    def served(self) -> Zone:
+        """The zone for answers and transfers."""
+        return self.signed or self.zone
 
     @property
     def record(self) -> ZoneHead:
@@ -69,18 +80,20 @@ class _Large:
     record: ZoneHead
     contents: Contents
 
-    def make(self) -> Version:
+    def make(self, vault: Vault | None) -> Version:
         """Build the zone. Raises ValueError."""
         zone = None
-        if self.before is not None:
+        if self.before is not None and len(self.before.contents) == len(self.contents):
             zone = _followed(self.before, self.record, self.contents)
-        return Version(zone or _whole(self.record, self.contents), self.head, self.contents)
+        zone = zone or _whole(self.record, self.contents)
+        signed = _signed(zone, self.record, self.before, vault)
+        return Version(zone, self.head, self.contents, signed)
 
 
 class Zones:
     """Create it in its loop, `start` it, pass each change of the shared state, and `stop` it.
 
-    `on_change(catalog)` is called with each new catalog.
+    `on_change(catalog)` is called with each new catalog. `vault` opens the keys of signed zones.
 
     Attributes:
         catalog: the zones in force. Zones without a valid version are included as unknown.
@@ -89,13 +102,18 @@ class Zones:
         records: the number of records in all zones.
     """
 
-    def __init__(self, on_change: Callable[[Catalog], None], aside: BackgroundExecutor) -> None:
+    def __init__(
+        self,
+        on_change: Callable[[Catalog], None],
+        aside: BackgroundExecutor,
+        vault: Vault | None = None,
+    ) -> None:
         self.catalog = Catalog()
         self.known = False
         self.faults: dict[bytes, str] = {}
         self.records = 0
         self._on_change = on_change
-        self._aside = aside
+        self._aside, self._vault = aside, vault
         self._versions: dict[bytes, Version] = {}
         self._desired = Desired()
         self._due: dict[bytes, None] = {}
@@ -199,7 +217,7 @@ class Zones:
     async def _make_large(self, origin: bytes, large: _Large) -> None:
         """Build a large zone in a thread, while others come into force."""
         try:
-            self._made[origin] = await self._aside.run(large.make)
+            self._made[origin] = await self._aside.run(large.make, self._vault)
             self.faults.pop(origin, None)
         except Exception as error:
             self._failed(origin, _words(error))
@@ -226,7 +244,7 @@ class Zones:
                 gone.append(origin)
                 del self._versions[origin]
             else:
-                changed.append(version.zone)
+                changed.append(version.served)
                 self._versions[origin] = version
                 self.records += version.zone.records
         unknown = self.faults.keys() - self._versions.keys()
@@ -260,16 +278,17 @@ class Zones:
             return before
         head = stored.record
         contents = _contents(desired, head)
-        if before is not None and len(before.contents) != len(contents):
-            before = None
+        alike = before is not None and len(before.contents) == len(contents)
         zone = None
-        if before is not None and _is_quick(before, head, contents):
+        if before is not None and alike and _is_quick(before, head, contents):
             zone = _followed(before, head, contents)
         if zone is None and _is_quick(None, head, contents):
             zone = _whole(head, contents)
-        if zone is None:
+        # The names of a zone are sorted when it is first signed.
+        sorts = head.signing is not None and (before is None or before.signed is None)
+        if zone is None or (sorts and zone.records > MOST_READ):
             return _Large(before, stored, head, contents)
-        return Version(zone, stored, contents)
+        return Version(zone, stored, contents, _signed(zone, head, before, self._vault))
 
     def _failed(self, origin: bytes, fault: str) -> None:
         self.faults[origin] = fault
@@ -286,6 +305,24 @@ def _words(error: Exception) -> str:
     if isinstance(error, ValueError):
         return str(error)
     return f"internal error: {type(error).__name__}: {error}"
+
+
+def _signed(
+    zone: Zone, head: ZoneHead, before: Version | None, vault: Vault | None
+) -> SignedZone | None:
+    """Sign a zone if its head has keys. Raises ValueError if it would not validate."""
+
+    def unseal(sealed: str) -> bytes:
+        if vault is None:
+            raise ValueError("it is signed, and this gateway has no vault.key_file")
+        try:
+            return vault.open(head_key(head.origin), sealed)
+        except Locked as locked:
+            raise ValueError(f"its private key is {locked}") from None
+
+    if head.signing is None:
+        return None
+    return sign(zone, head.signing, unseal, None if before is None else before.signed)
 
 
 def _contents(desired: Desired, head: ZoneHead) -> Contents:

@@ -189,7 +189,7 @@ def _step(made: _Made, zone: Zone, place: Match, name: bytes, qtype: int) -> byt
         made.rcode = NXDOMAIN
         made.authority.append(Owned(zone.apex.owner, zone.negative))
         return None
-    found = _smallest(entry) if qtype == ANY else entry.get(qtype)
+    found = _smallest(entry) if qtype == ANY else zone.rrset(place, qtype)
     if found is None:
         cname = entry.get(CNAME)
         if cname is not None:

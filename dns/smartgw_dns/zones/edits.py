@@ -38,6 +38,10 @@ class Why(Enum):
     TOO_LARGE = "rrset_too_large"
     TOO_MANY = "too_many_types"
     ZONE_TOO_LARGE = "zone_too_large"
+    DNSSEC_RECORDS = "dnssec_records"
+    DS_WITHOUT_NS = "ds_without_ns"
+    WILDCARD_NS = "wildcard_ns"
+    OUTLIVES_SIGNATURES = "outlives_signatures"
 
     @property
     def words(self) -> str:
@@ -56,6 +60,12 @@ _WORDS = {
     Why.TOO_LARGE: f"has records of one type that fit in no answer, {LARGEST} octets",
     Why.TOO_MANY: f"has records of more than {MOST_TYPES} types",
     Why.ZONE_TOO_LARGE: "has more names or records, or longer ones, than can be kept of a zone",
+    Why.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
+    "makes those of a signed zone",
+    Why.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
+    Why.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
+    Why.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is too "
+    "long for a signed zone",
 }
 
 
@@ -105,8 +115,6 @@ def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
         return zone
     if is_higher(made.serial, zone.serial):
         return made
-    soa = made.apex.get(SOA)
-    assert soa is not None, "a zone has an SOA"
     return edit_serial(made, next_serial(zone.serial))
 
 
@@ -120,8 +128,7 @@ def apply(zone: Zone, changes: Iterable[Change]) -> Zone:
 
 def edit_serial(zone: Zone, serial: int) -> Zone:
     """Return the zone with this serial."""
-    soa = zone.apex.get(SOA)
-    assert soa is not None, "a zone has an SOA"
+    soa = zone.soa
     rdata = soa.rdatas[0]
     raised = RRset(SOA, soa.ttl, (rdata[:-20] + serial.to_bytes(4, "big") + rdata[-16:],))
     draft = _Draft(zone.origin, zone.entries, zone.records)

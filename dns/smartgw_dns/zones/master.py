@@ -96,14 +96,14 @@ def write(zone: Zone) -> Iterator[str]:
     apex = name_of(zone.apex.owner)
     yield f"$ORIGIN {apex}\n"
     end = str(apex).lower().rstrip(".") or "."
-    for _, entry in zone.sorted():
+    for key, entry in zone.sorted():
         name = name_of(entry.owner)
         owner = name.relativize(apex).to_text()
         if owner.lower().endswith(end):
             # It would be taken for a name without its last dot.
             owner = name.to_text()
         # The SOA comes first in a file (RFC 1035 5.2).
-        for rrset in sorted(entry.rrsets, key=lambda r: r.rdtype != SOA):
+        for rrset in sorted(zone.published(key), key=lambda r: r.rdtype != SOA):
             head = f"{owner} {rrset.ttl} IN {type_text(rrset.rdtype)}"
             for wire in rrset.rdatas:
                 yield f"{head} {rdata_text(rrset.rdtype, wire)}\n"

@@ -55,3 +55,29 @@ def within(key: bytes, top: bytes) -> bool:
 def order(key: bytes) -> tuple[bytes, ...]:
     """Return the sort key for the canonical order (RFC 4034 6.1)."""
     return tuple(key[at + 1 : at + 1 + key[at]] for at in reversed(starts(key)))
+
+
+def rank(key: bytes) -> bytes:
+    """Return bytes that sort as `order` does, in a third of the memory.
+
+    The rank of a name begins with that of its parent.
+    """
+    ranked, at = b"", 0
+    while length := key[at]:
+        ranked = label_rank(key[at + 1 : at + 1 + length]) + ranked
+        at += length + 1
+    return b"\0" + ranked
+
+
+def label_rank(label: bytes) -> bytes:
+    """Return the part of a rank for one label. Octet 0 ends it, so octets 0 and 1 are escaped."""
+    return label.replace(b"\1", b"\1\3").replace(b"\0", b"\1\2") + b"\0"
+
+
+def key_of_rank(ranked: bytes) -> bytes:
+    """Return the name that has this rank."""
+    key = b""
+    for part in ranked[:-1].split(b"\0"):
+        label = part.replace(b"\1\2", b"\0").replace(b"\1\3", b"\1")
+        key = len(label).to_bytes() + label + key
+    return key

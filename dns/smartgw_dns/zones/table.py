@@ -6,6 +6,8 @@ map with 100,000 entries takes microseconds.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import compress
+from operator import is_not
 from typing import Generic, TypeVar
 
 V = TypeVar("V")
@@ -37,6 +39,17 @@ class BytesMap(Generic[V]):
         """Yield all entries in arbitrary order."""
         for part in self._parts:
             yield from part.items()
+
+    def differing(self, other: "BytesMap[V]") -> Iterator[bytes]:
+        """Yield the keys for which two maps do not have the same object. It skips shared parts."""
+        mine, theirs = self._parts, other._parts
+        if len(mine) == len(theirs):
+            unshared = [*compress(range(len(mine)), map(is_not, mine, theirs))]
+            mine, theirs = (tuple(parts[at] for at in unshared) for parts in (mine, theirs))
+        for part in mine:
+            yield from (key for key, value in part.items() if other.get(key) is not value)
+        for part in theirs:
+            yield from (key for key in part if self.get(key) is None)
 
     def changed(self, changes: Mapping[bytes, V | None]) -> "BytesMap[V]":
         """Return the map with these values. None removes a key."""

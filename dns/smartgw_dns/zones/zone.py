@@ -5,6 +5,7 @@ empty non-terminals.
 """
 
 import heapq
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
@@ -21,6 +22,10 @@ _RUN = 4_096
 # As plain integers, which compare faster than the members of an IntEnum.
 NS, SOA = int(dns.rdatatype.NS), int(dns.rdatatype.SOA)
 CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
+RRSIG, NSEC, DNSKEY = int(dns.rdatatype.RRSIG), int(dns.rdatatype.NSEC), int(dns.rdatatype.DNSKEY)
+RECORD_HEAD = struct.Struct("!HHIH")
+"""Type, class, TTL and length of the rdata, which follow the owner of a record (RFC 1035 4.1.3)."""
+_IN = int(dns.rdataclass.IN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +41,11 @@ class RRset:
     rdtype: int
     ttl: int
     rdatas: tuple[bytes, ...]
+
+    def records(self, owner: bytes) -> list[bytes]:
+        """Return each record in wire format. `owner` is a name in wire format, or a pointer."""
+        rdtype, ttl = self.rdtype, self.ttl
+        return [owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(one)) + one for one in self.rdatas]
 
     def to_dnspython(self) -> list[dns.rdata.Rdata]:
         """Return the rdata as dnspython objects."""
@@ -141,6 +151,27 @@ class Zone:
     def known(self) -> bool:
         """Whether the content is known."""
         return bool(self.apex.rrsets)
+
+    @property
+    def soa(self) -> RRset:
+        """The SOA of a known zone."""
+        soa = self.apex.get(SOA)
+        assert soa is not None, "a zone has an SOA"
+        return soa
+
+    @property
+    def expire(self) -> int:
+        """Seconds for which a secondary answers without reaching its primary."""
+        return int.from_bytes(self.soa.rdatas[0][-8:-4], "big")
+
+    def rrset(self, place: Match, rdtype: int) -> RRset | None:
+        """Return the rrset that answers for a type at a matching entry, or None."""
+        return place.entry.get(rdtype)
+
+    def published(self, key: bytes) -> Iterator[RRset]:
+        """Yield the rrsets of a name for a transfer or a file."""
+        entry = self.entries.get(key)
+        yield from entry.rrsets if entry else ()
 
     def place(self, key: bytes) -> Match:
         """Return the entry that decides about a name, given by its key. It must be in the zone."""

@@ -105,6 +105,14 @@ def repack(
     return Packed(lead, contents, before.count, size)
 
 
+def with_serial(lead: bytes, serial: int) -> bytes:
+    """Return the lead of a zone with another serial in its SOA. Raises ValueError."""
+    return b"".join(
+        packed[:-20] + serial.to_bytes(4, "big") + packed[-16:] if rdtype == SOA else packed
+        for (_, rdtype), packed in parts(lead).items()
+    )
+
+
 def place_of(key: bytes, count: int) -> int:
     """Return the place of a name's rrsets among `count` places."""
     return int.from_bytes(blake2b(key, digest_size=4).digest(), "big") % count

@@ -25,6 +25,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.desired = Desired()
         self.age: float | None = 0.0
+        self.bus_time: float | None = None
         self.away = False
         self.checks: list[ChangeCheck] = []
         self.reserved = {"verify": None}

@@ -135,6 +135,8 @@ async def test_a_zone_is_made_read_and_deleted(api: Api) -> None:
     assert api.ask("example.com. NS").startswith("NOERROR | AA | example.com. NS ns1.example.com.")
     shown = await api.done("GET", f"{ZONES}/example.com")
     assert shown == {
+        "dnssec": "unsigned",
+        "secondaries": [],
         **{"zone": "example.com.", "serial": made["serial"], "records": 3},
         **{"etag": made["etag"], "updated_at": shown["updated_at"]},
         **{"nameservers": wanted["nameservers"], "contact": "hostmaster.example.com."},

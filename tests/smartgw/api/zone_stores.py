@@ -1,9 +1,14 @@
 """A store in memory whose zones come into force as those of the real one do."""
 
+from pathlib import Path
+
+from smartgw.config.load import Settings
+from smartgw.config.vault import VaultConfig
 from smartgw.nameserver import Nameserver
 from smartgw.state.desired import Stored
 from smartgw.state.records import Record
 from smartgw.state.zone_records import ZoneHead
+from tests.gateway import seed_file
 from tests.smartgw.api.fakes import SETTINGS
 from tests.smartgw.api.stores import MemoryStore
 
@@ -30,10 +35,21 @@ class Store(MemoryStore):
         )
 
 
-def with_zones() -> tuple[Store, Nameserver]:
+def with_vault(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
+    """Settings with a vault of the keys that have these names."""
+    vault = VaultConfig(
+        key_file=seed_file(folder / f"{first}.first", first),
+        second_key_file=None if second is None else seed_file(folder / f"{second}.second", second),
+    )
+    return SETTINGS.model_copy(update={"vault": vault})
+
+
+def with_zones(
+    settings: Settings = SETTINGS, store: Store | None = None
+) -> tuple[Store, Nameserver]:
     """A store and the nameserver that follows it, which is to be stopped."""
-    store = Store()
-    dns = store.dns = Nameserver(SETTINGS, (), store, None)
+    store = store or Store()
+    dns = store.dns = Nameserver(settings, (), store, None)
     dns.zones.start()
-    dns.zones.follow(store.desired, ())
+    dns.zones.follow(store.desired, store.desired.whole().zones)
     return store, dns

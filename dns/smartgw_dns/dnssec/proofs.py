@@ -1,0 +1,65 @@
+"""Adds signatures and NSEC records to an answer, for queries with the DO bit (RFC 4035 3.1)."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from smartgw_dns.dnssec.signed_zone import SignedZone
+from smartgw_dns.zones.catalog import DS, Answer, Owned, Served
+from smartgw_dns.zones.names import ASTERISK
+from smartgw_dns.zones.zone import DNAME, NS, Fit, Zone
+
+
+def prove(answer: Answer, qname: bytes) -> Answer:
+    """Return the answer with its proofs, or the same object if none of its zones is signed.
+
+    `qname` is the name to prove. The answer may be for another name with the same match.
+    """
+    steps = answer.steps
+    if not any(isinstance(step.zone, SignedZone) for step in steps):
+        return answer
+
+    def asked(step: Served) -> bytes:
+        return (qname if step is steps[0] else step.name).lower()
+
+    denied: list[tuple[Zone, bytes]] = []
+    records: list[Owned] = []
+    for owned in answer.answer:
+        source = next((step for step in steps if _is_source(step, owned)), None)
+        if source is None:
+            records.append(owned)  # the CNAME from a DNAME has no signature (RFC 6672 5.3.1)
+            continue
+        records += _signed(source.zone, owned, source.place.key)
+        if source.place.fit is Fit.WILDCARD:
+            denied.append((source.zone, asked(source)))
+
+    zone, place = steps[-1].zone, steps[-1].place
+    authority = [one for owned in answer.authority for one in _signed(zone, owned)]
+    first = authority[0].rrset if authority else None
+    if first is zone.negative:
+        other = ASTERISK + place.key if place.fit is Fit.MISSING else place.key
+        denied += [(zone, asked(steps[-1])), (zone, other)]
+    elif place.fit is Fit.CUT and first is place.entry.get(NS) and isinstance(zone, SignedZone):
+        if (ds := place.entry.get(DS)) is None:
+            denied.append((zone, place.key))
+        else:
+            authority += _signed(zone, Owned(place.entry.owner, ds))
+    owners = ((one, one.covering(key)) for one, key in denied if isinstance(one, SignedZone))
+    for one, owner in dict.fromkeys(owners):
+        authority += _signed(one, Owned(owner, one.nsec(owner)))
+    additional = tuple(one for owned in answer.additional for one in _signed(zone, owned))
+    return replace(answer, answer=tuple(records), authority=tuple(authority), additional=additional)
+
+
+def _is_source(step: Served, owned: Owned) -> bool:
+    """Return whether an rrset of the answer section comes from the entry of this step."""
+    if step.place.fit is Fit.DNAME:
+        return owned.rrset.rdtype == DNAME and owned.owner == step.place.entry.owner
+    return owned.owner == step.name
+
+
+def _signed(zone: Zone, owned: Owned, key: bytes = b"") -> Iterator[Owned]:
+    """Yield an rrset and its signatures. `key` is its name in the zone, if that is a wildcard."""
+    yield owned
+    key = key or owned.owner.lower()
+    if isinstance(zone, SignedZone) and zone.signs(key, owned.rrset.rdtype):
+        yield Owned(owned.owner, zone.signatures(key, owned.rrset))

@@ -1,0 +1,280 @@
+"""The keys of a signed zone, and when each may go (contract 8.9, 8.10).
+
+Two rules keep all answers valid. A DS is offered only after all caches can know its key. A key goes
+only after its DS has left the parent and all caches. Times are Unix seconds.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Final
+
+DAY: Final = 86_400
+WEEK: Final = 7 * DAY
+GRACE: Final = 2 * WEEK
+"""A renewal may be so late before secondaries could outlive their signatures."""
+BACKDATED: Final = 2 * DAY
+"""Signatures begin so long before their renewal, for resolvers with a slow clock."""
+PARENT_DELAY: Final = 8 * DAY
+"""A parent may take so long to publish a DS that it was given."""
+CLOCK_TOLERANCE: Final = 120.0
+"""Seconds that a gateway's clock may differ from the bus's. TSIG fails at 300."""
+SPREAD: Final = 2
+"""Seconds within which all gateways have a change (contract 8.6)."""
+
+
+class SigningState(StrEnum):
+    """The state of a zone as users see it."""
+
+    UNSIGNED = "unsigned"
+    SIGNED = "signed"
+    ANCHORED = "anchored"
+    ROLLING = "rolling"
+    UNSIGNING = "unsigning"
+
+
+class AtParent(StrEnum):
+    """How many of the parent's servers show the DS of a key."""
+
+    NONE = "none"
+    SOME = "some"
+    ALL = "all"
+
+
+class UnsafeStep(Exception):
+    """A step could make answers bogus. `reason` is a word for programs."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneKey:
+    """A key that signs all of a zone.
+
+    Attributes:
+        dnskey: rdata of its DNSKEY record.
+        sealed: the encrypted private key.
+        serial: the first version of the zone that has it.
+        known_at: from then on all caches know it; None until all name servers have it.
+        offered: its DS may be set.
+        awaited: its DS is offered, and the parent has never shown it.
+        ds_until: resolvers may have its DS until then, even if the parent does not show it.
+    """
+
+    dnskey: bytes
+    sealed: str
+    serial: int
+    known_at: int | None = None
+    offered: bool = False
+    awaited: bool = False
+    at_parent: AtParent = AtParent.NONE
+    ds_until: int = 0
+
+    def is_needed(self, now: float) -> bool:
+        """Return whether a resolver may have its DS."""
+        return self.at_parent is not AtParent.NONE or now < self.ds_until
+
+
+@dataclass(frozen=True, slots=True)
+class Signing:
+    """All that determines the signatures of a zone, besides its records.
+
+    Attributes:
+        keys: one key, or the old and the new one of a rollover.
+        renewed: the start of the week of its signatures.
+        ttl: the highest TTL that the zone has had since it is signed.
+        ds_ttl: the highest TTL that the parent has given a DS.
+        ending: signing ends as soon as that is safe.
+    """
+
+    keys: tuple[ZoneKey, ...]
+    renewed: int
+    ttl: int
+    ds_ttl: int = 0
+    ending: bool = False
+
+    @property
+    def state(self) -> SigningState:
+        """The state as users see it."""
+        if self.ending:
+            return SigningState.UNSIGNING
+        if len(self.keys) > 1:
+            return SigningState.ROLLING
+        anchored = self.keys[0].at_parent is AtParent.ALL
+        return SigningState.ANCHORED if anchored else SigningState.SIGNED
+
+    @property
+    def wanted(self) -> ZoneKey | None:
+        """The key whose DS the parent should have now, or None."""
+        offered = [key for key in self.keys if key.offered and not self.ending]
+        return offered[-1] if offered else None
+
+    @property
+    def published(self) -> object:
+        """A value that changes whenever the signed zone does, and so needs a higher serial."""
+        wanted = self.wanted and self.wanted.dnskey
+        return [key.dnskey for key in self.keys], wanted, self.ending, self.renewed
+
+    @property
+    def fresh_until(self) -> int:
+        """A secondary that refreshes the zone until then falls silent before signatures end."""
+        return self.renewed + WEEK + GRACE
+
+    def validity(self, expire: int) -> tuple[int, int]:
+        """Return inception and expiration of all signatures. `expire` is that of the SOA."""
+        # At least a day, so that a usual new TTL does not change all signatures.
+        return self.renewed - BACKDATED, self.fresh_until + expire + max(self.ttl, DAY)
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the weekly renewal is more than an hour late."""
+        return now > self.renewed + WEEK + 3_600
+
+    def due(self, now: float) -> float:
+        """Return the next moment at which time alone changes something."""
+        times = (at for key in self.keys for at in (key.known_at or 0, key.ds_until) if at > now)
+        return min([self.renewed + WEEK, *times])
+
+
+@dataclass(frozen=True, slots=True)
+class ParentView:
+    """What the parent's servers show.
+
+    Attributes:
+        servers: the DNSKEY rdata of the keys that each has a DS for; None without an answer.
+        ttl: the highest TTL of these DS records.
+        ours: the gateways serve the parent, and set the DS themselves.
+        foreign: a server has DS records, and none of them matches a key.
+    """
+
+    servers: Mapping[str, frozenset[bytes] | None]
+    ttl: int = 0
+    ours: bool = False
+    foreign: bool = False
+
+    @property
+    def complete(self) -> bool:
+        """Whether all servers have answered."""
+        return bool(self.servers) and None not in self.servers.values()
+
+
+def advance(signing: Signing, parent: ParentView, now: int, *, spread: bool) -> Signing | None:
+    """Return the state after a look at the parent, or None if signing ends now.
+
+    `spread`: all name servers of the zone have its newest key.
+    """
+    signing = observe(signing, parent, now)
+    *old, new = signing.keys
+    if new.known_at is None and spread:
+        new = replace(new, known_at=now + signing.ttl + SPREAD)
+    if new.known_at is not None and new.known_at <= now and not (new.offered or signing.ending):
+        awaited = new.at_parent is AtParent.NONE and not parent.ours
+        new = replace(new, offered=True, awaited=awaited)
+    if parent.complete and not any(key.is_needed(now) for key in old):
+        if signing.ending and not new.is_needed(now):
+            return None
+        if new.offered and new.at_parent is AtParent.ALL:
+            old = []
+    weeks = max(0, (now - signing.renewed) // WEEK)
+    return replace(signing, keys=(*old, new), renewed=signing.renewed + weeks * WEEK)
+
+
+def observe(signing: Signing, parent: ParentView, now: int) -> Signing:
+    """Return the state with the DS records that the parent shows now."""
+    ds_ttl = max(signing.ds_ttl, parent.ttl)
+    keys = tuple(_seen(key, parent, now + ds_ttl + SPREAD) for key in signing.keys)
+    return replace(signing, keys=keys, ds_ttl=ds_ttl)
+
+
+def _seen(key: ZoneKey, parent: ParentView, cached_until: int) -> ZoneKey:
+    shown = [key.dnskey in keys for keys in parent.servers.values() if keys is not None]
+    if any(shown):
+        # A silent server is taken to show what it showed before.
+        everywhere = all(shown) and (parent.complete or key.at_parent is AtParent.ALL)
+        return replace(key, awaited=False, at_parent=AtParent.ALL if everywhere else AtParent.SOME)
+    if parent.complete and key.at_parent is not AtParent.NONE:
+        return replace(key, at_parent=AtParent.NONE, ds_until=max(key.ds_until, cached_until))
+    return key
+
+
+def roll(signing: Signing, new: ZoneKey) -> Signing:
+    """Return the state with a new key beside the old one. Raises UnsafeStep."""
+    if signing.ending:
+        raise UnsafeStep("unsigning", "signing is about to end; sign the zone again first")
+    if len(signing.keys) > 1:
+        raise UnsafeStep("rolling", "the last rollover has not ended, and its old key is needed")
+    return replace(signing, keys=(*signing.keys, new))
+
+
+def hurry(signing: Signing, now: int) -> Signing:
+    """Return the state in which the DS of the newest key does not wait for caches."""
+    *old, new = signing.keys
+    return signing if new.offered else replace(signing, keys=(*old, replace(new, known_at=now)))
+
+
+def withdraw(signing: Signing, now: int) -> Signing:
+    """Return the state that asks the parent to remove the DS, and ends when that is safe."""
+    keys = tuple(_on_its_way(key, now) if key.awaited else key for key in signing.keys)
+    return replace(signing, keys=keys, ending=True)
+
+
+def resume(signing: Signing, now: int, *, own_parent: bool) -> Signing:
+    """Undo `withdraw`. A slow parent may still remove the DS, and then add it again."""
+    if not signing.ending or own_parent:
+        return replace(signing, ending=False)
+    keys = tuple(_on_its_way(key, now) if key.offered else key for key in signing.keys)
+    return replace(signing, keys=keys, ending=False)
+
+
+def _on_its_way(key: ZoneKey, now: int) -> ZoneKey:
+    return replace(key, awaited=False, ds_until=max(key.ds_until, now + PARENT_DELAY))
+
+
+def check_end(signing: Signing, parent: ParentView, now: int) -> None:
+    """Check that no resolver expects signatures. `signing` includes this look at the parent.
+
+    Raises UnsafeStep.
+    """
+    if any(key.at_parent is not AtParent.NONE for key in signing.keys):
+        raise UnsafeStep("ds_present", "the parent has a DS, so resolvers expect signatures")
+    if (until := max(key.ds_until for key in signing.keys)) > now:
+        raise UnsafeStep("ds_present", f"resolvers may have the DS until {utc_text(until)}")
+    if not parent.complete:
+        silent = ", ".join(name for name, keys in parent.servers.items() if keys is None)
+        why = f"no answer from {silent}" if silent else "its name servers cannot be found"
+        raise UnsafeStep("parent_unknown", f"the parent may have a DS: {why}")
+    if any(key.awaited for key in signing.keys):
+        raise UnsafeStep("ds_expected", "the parent was offered a DS, and may still publish it")
+
+
+def next_step(signing: Signing, now: float, *, own_parent: bool) -> str:
+    """Return a sentence that says what happens next, or what the operator has to do."""
+    *old, new = signing.keys
+    leaving = signing.keys if signing.ending else old
+    if not signing.ending and not new.offered:
+        when = f"{signing.ttl} s after all name servers have the key"
+        if new.known_at is not None:
+            when = f"at {utc_text(new.known_at)}"
+        who = "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"
+        return f"{who} {when}. Until then, resolvers may have answers without this key."
+    missing = not signing.ending and new.at_parent is not AtParent.ALL
+    left = any(key.at_parent is not AtParent.NONE for key in leaving)
+    if missing or left:
+        if own_parent:
+            return "The gateways change the DS in the parent zone, and wait for its secondaries."
+        if missing:
+            return f"Set the DS at the registrar now{', in place of the old one' if old else ''}."
+        return f"Remove the {'DS' if signing.ending else 'old DS'} at the registrar now."
+    if not leaving:
+        return "Nothing to do."
+    what = "Signing ends" if signing.ending else "The old key goes"
+    if (until := max(key.ds_until for key in leaving)) > now:
+        return f"{what} at {utc_text(until)}, when no resolver can have its DS."
+    return f"{what} when all servers of the parent have answered."
+
+
+def utc_text(moment: float) -> str:
+    """Return a moment for a sentence."""
+    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC"

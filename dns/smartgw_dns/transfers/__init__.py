@@ -1,0 +1,1 @@
+"""Zones for secondaries: transfers, NOTIFY and catalog zones."""

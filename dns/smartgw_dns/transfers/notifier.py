@@ -1,0 +1,211 @@
+"""Tells one server of changed zones until it has them (RFC 1996; contract 8.8).
+
+An answered NOTIFY is not enough: the server may have asked a gateway that did not have the change
+yet. So the notifier also asks for the serial. One gateway notifies at once. The others look a
+little later, and notify only a server that is still behind.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import dns.asyncquery
+import dns.exception
+import dns.flags
+import dns.message
+import dns.opcode
+import dns.rcode
+import dns.rdatatype
+import dns.tsig
+
+from smartgw_dns.authority import serial_in
+from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.zones.catalog import Owned
+from smartgw_dns.zones.edits import is_higher
+from smartgw_dns.zones.names import name_of
+from smartgw_dns.zones.zone import Zone
+
+STANDBY: Final = 2.0
+"""Seconds that a gateway leaves to the one that notifies first."""
+FIRST_PAUSE: Final = 1.0
+LONGEST_PAUSE: Final = 60.0
+RECHECK: Final = 600.0
+"""Seconds between two looks at a zone that the server has."""
+SILENT: Final = "does not answer"
+_ANSWER_SECONDS: Final = 1.0
+_AT_ONCE: Final = 8
+_TSIG_FAULTS: Final[dict[type, str]] = {
+    dns.tsig.PeerBadKey: "does not know the key",
+    dns.tsig.PeerBadSignature: "has another secret for the key",
+    dns.tsig.PeerBadTime: "has a clock that differs from ours",
+    dns.tsig.BadTime: "has a clock that differs from ours",
+}
+
+
+@dataclass(slots=True)
+class ZoneCopy:
+    """What is known of a zone at the server.
+
+    Attributes:
+        wanted: the lowest serial that is up to date.
+        serial: its last answer, or None.
+        fault: why it did not answer or take NOTIFY, or empty.
+        pause: seconds between the last two looks.
+        timer, planned: the next look, and its time in the loop.
+    """
+
+    wanted: int
+    serial: int | None = None
+    fault: str = ""
+    pause: float = FIRST_PAUSE
+    timer: asyncio.TimerHandle | None = None
+    planned: float = 0.0
+
+
+class Notifier:
+    """Create it in its loop, and `run` it.
+
+    Args:
+        source: the IP address to send from, or None.
+        zone_of: returns a zone if this secondary may have it.
+
+    Attributes:
+        copies: by origin.
+        behind: the monotonic time since which the server lacks a zone, the oldest first.
+        sent: the number of NOTIFY messages.
+    """
+
+    def __init__(
+        self,
+        secondary: Secondary,
+        address: tuple[str, int],
+        source: str | None,
+        zone_of: Callable[[bytes], Zone | None],
+    ) -> None:
+        self.secondary, self.address = secondary, address
+        self.copies: dict[bytes, ZoneCopy] = {}
+        self.behind: dict[bytes, float] = {}
+        self.sent = 0
+        self._source, self._zone_of = source, zone_of
+        # A change does not wait for the looks at thousands of other zones.
+        self._urgent: dict[bytes, None] = {}
+        self._due: dict[bytes, None] = {}
+        self._wake = asyncio.Event()
+
+    @property
+    def lag(self) -> float:
+        """The longest time in seconds for which the server lacks a zone."""
+        return next((time.monotonic() - since for since in self.behind.values()), 0.0)
+
+    def changed(self, origin: bytes, *, first: bool) -> None:
+        """Follow a new version of a zone, or its deletion. `first`: notify at once."""
+        zone, copy = self._zone_of(origin), self.copies.get(origin)
+        if zone is None or not zone.known:
+            self.copies.pop(origin, None)
+            self.behind.pop(origin, None)
+            if copy is not None and copy.timer is not None:
+                copy.timer.cancel()
+        elif copy is None or copy.wanted != zone.serial:
+            copy = self.copies.setdefault(origin, ZoneCopy(zone.serial))
+            copy.wanted, copy.pause = zone.serial, FIRST_PAUSE
+            self.behind.setdefault(origin, time.monotonic())
+            if first:
+                self._urgent[origin] = None
+                self._wake.set()
+            self._plan(origin, copy, FIRST_PAUSE if first else STANDBY)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(_AT_ONCE):
+                    group.create_task(self._work())
+        finally:
+            for copy in self.copies.values():
+                if copy.timer is not None:
+                    copy.timer.cancel()
+
+    def _plan(self, origin: bytes, copy: ZoneCopy, seconds: float) -> None:
+        """Look at a zone after some time, unless an earlier look is planned."""
+
+        def due() -> None:
+            copy.timer = None
+            self._due[origin] = None
+            self._wake.set()
+
+        loop = asyncio.get_running_loop()
+        at = loop.time() + seconds
+        if copy.timer is not None:
+            if copy.planned <= at:
+                return
+            copy.timer.cancel()
+        copy.timer, copy.planned = loop.call_at(at, due), at
+
+    async def _work(self) -> None:
+        while True:
+            queue = self._urgent or self._due
+            if not queue:
+                self._wake.clear()
+                await self._wake.wait()
+                continue
+            origin = next(iter(queue))
+            del queue[origin]
+            if (copy := self.copies.get(origin)) is not None:
+                await (self._notify if queue is self._urgent else self._look)(origin, copy)
+
+    async def _look(self, origin: bytes, copy: ZoneCopy) -> None:
+        question = dns.message.make_query(name_of(origin), dns.rdatatype.SOA, flags=0)
+        began, wanted = time.monotonic(), copy.wanted
+        answer = await self._exchange(question)
+        zone, before = self._zone_of(origin), copy.serial
+        if zone is None or self.copies.get(origin) is not copy:
+            return
+        serial = copy.serial = None if isinstance(answer, str) else serial_in(answer)
+        ahead = serial is not None and is_higher(serial, zone.serial)
+        if serial is not None and not ahead:
+            if not is_higher(copy.wanted, serial):
+                copy.fault, copy.pause = "", FIRST_PAUSE
+                self.behind.pop(origin, None)
+                self._plan(origin, copy, RECHECK)
+                return
+            if before is not None and is_higher(serial, before):
+                self.behind.pop(origin, None)  # it follows a zone that changes all the time
+        self.behind.setdefault(origin, time.monotonic())
+        if wanted != copy.wanted and serial == wanted:
+            return  # the newer version has its own look
+        copy.pause = min(2 * copy.pause, LONGEST_PAUSE)
+        self._plan(origin, copy, began + copy.pause - time.monotonic())
+        if ahead:
+            copy.fault = "has a higher serial than ours"
+        else:
+            await self._notify(origin, copy)
+
+    async def _notify(self, origin: bytes, copy: ZoneCopy) -> None:
+        zone = self._zone_of(origin)
+        if zone is None or not zone.known:
+            return
+        message = dns.message.make_query(name_of(origin), dns.rdatatype.SOA, flags=dns.flags.AA)
+        message.set_opcode(dns.opcode.NOTIFY)
+        message.answer = Owned(origin, zone.soa).to_dnspython()
+        self.sent += 1
+        answer = await self._exchange(message)
+        if isinstance(answer, str):
+            copy.fault = answer
+        elif rcode := answer.rcode():
+            copy.fault = f"answers NOTIFY with {dns.rcode.to_text(rcode)}"
+        else:
+            copy.fault = ""
+
+    async def _exchange(self, message: dns.message.Message) -> dns.message.Message | str:
+        """Send a signed message. Return the answer, or why there is none."""
+        message.use_tsig(self.secondary.key)
+        host, port = self.address
+        try:
+            answer, _ = await dns.asyncquery.udp_with_fallback(
+                message, host, _ANSWER_SECONDS, port, self._source, ignore_unexpected=True
+            )
+        except (dns.exception.DNSException, OSError, EOFError, ValueError) as error:
+            return _TSIG_FAULTS.get(type(error), SILENT)
+        return answer

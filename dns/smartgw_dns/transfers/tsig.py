@@ -1,0 +1,68 @@
+"""Verifies a signed query and signs its responses, with dnspython (RFC 8945)."""
+
+from typing import Any, Final
+
+import dns.exception
+import dns.name
+import dns.rcode
+import dns.rdata
+import dns.rdataclass
+import dns.rdatatype
+import dns.tsig
+
+from smartgw_dns.query import HEADER, QuerySignature
+from smartgw_dns.zones.zone import RECORD_HEAD
+
+_ANY, _TSIG = dns.rdataclass.ANY, dns.rdatatype.TSIG
+_FUDGE: Final = 300
+"""Seconds that two clocks may differ, whatever the query allows (RFC 8945 10)."""
+_library: Any = dns.tsig  # its functions have no types
+
+
+class TsigExchange:
+    """One signed query. `now` is in Unix seconds. Raises ValueError for a malformed signature.
+
+    Attributes:
+        error: 0, BADKEY, BADSIG or BADTIME.
+        size: octets that `sign` adds to the response to a valid query.
+    """
+
+    _asked: Any
+
+    def __init__(self, packet: bytes, found: QuerySignature, key: dns.tsig.Key, now: int) -> None:
+        self._key, self._owner = key, found.key_name
+        self._context = None
+        self.error = dns.rcode.NOERROR
+        try:
+            self._asked = dns.rdata.from_wire(
+                _ANY, _TSIG, packet, found.rdata_at, len(packet) - found.rdata_at
+            )
+            _library.validate(packet, key, key.name, self._asked, now, b"", found.at)
+            if abs(self._asked.time_signed - now) > _FUDGE:
+                self.error = dns.rcode.BADTIME
+        except dns.tsig.BadAlgorithm:
+            self.error = dns.rcode.BADKEY
+        except dns.tsig.BadSignature:
+            self.error = dns.rcode.BADSIG
+        except dns.tsig.BadTime:
+            self.error = dns.rcode.BADTIME
+        except dns.exception.DNSException as error:
+            raise ValueError("a malformed TSIG record") from error
+        self.size = len(self._owner) + RECORD_HEAD.size + len(self._asked.to_wire())
+
+    def sign(self, message: bytes, now: int) -> bytes:
+        """Return the next response with its TSIG record."""
+        rdata = self._asked
+        if self.error == dns.rcode.BADTIME:
+            # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
+            rdata, now = rdata.replace(error=self.error, other=now.to_bytes(6)), rdata.time_signed
+        if self.error in (dns.rcode.BADKEY, dns.rcode.BADSIG):
+            rdata = rdata.replace(error=self.error, mac=b"", other=b"")
+        else:
+            rdata, self._context = _library.sign(
+                message, self._key, rdata, now, self._asked.mac, self._context, multi=True
+            )
+        wire = rdata.to_wire()
+        additional = (int.from_bytes(message[HEADER - 2 : HEADER]) + 1).to_bytes(2)
+        record = self._owner + RECORD_HEAD.pack(_TSIG, _ANY, 0, len(wire)) + wire
+        return b"".join((message[: HEADER - 2], additional, message[HEADER:], record))

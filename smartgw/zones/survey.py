@@ -1,0 +1,85 @@
+"""Asks the name servers of a zone for its serial, and those of its parent for its DS."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Final
+
+from smartgw_dns.authority import OURS, Authority
+from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dnssec.delegations import matches, own_parent
+from smartgw_dns.dnssec.signing import ParentView
+from smartgw_dns.zones.catalog import DS, Catalog
+from smartgw_dns.zones.edits import is_higher
+from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.zone import NS, RRset, Zone
+
+Answers = dict[str, DnsAnswer]
+"""By the name or address of a server."""
+_SECONDS: Final = 6.0
+"""To find name servers and ask them."""
+
+
+class ZoneSurvey:
+    """`ask_secondaries` takes a zone, a name and a type."""
+
+    def __init__(
+        self,
+        catalog: Callable[[], Catalog],
+        authority: Authority,
+        ask_secondaries: Callable[[bytes, str, str], Awaitable[Answers]],
+    ) -> None:
+        self._catalog, self._authority, self._ask_secondaries = catalog, authority, ask_secondaries
+
+    async def serials(self, zone: Zone) -> tuple[Answers, Answers]:
+        """Return the SOA answers of the secondaries, and of the servers in the NS records."""
+        name, servers = text_of(zone.origin), zone.apex.get(NS)
+        names = [*map(text_of, servers.rdatas if servers else ())]
+        return await asyncio.gather(
+            self._ask_secondaries(zone.origin, name, "SOA"),
+            _in_time(self._authority.ask_named(names, name, "SOA")),
+        )
+
+    async def has_spread(self, zone: Zone, serial: int) -> bool:
+        """Return whether all name servers have at least this version.
+
+        A server of the NS records that is silent does not count. Behind NAT, it may be this one.
+        """
+        secondaries, named = await self.serials(zone)
+        serials = [said.serial for said in secondaries.values()]
+        serials += [said.serial for said in named.values() if said.serial is not None]
+        return all(has is not None and not is_higher(serial, has) for has in serials)
+
+    async def parent(self, origin: bytes) -> Answers:
+        """Return the DS answers of the parent's servers; none if they cannot be found."""
+        above, name = own_parent(self._catalog(), origin), text_of(origin)
+        if above is None:
+            return await _in_time(self._authority.ask_parent(name))
+        entry = above.entries.get(origin)
+        ds = (entry and entry.get(DS)) or RRset(DS, 0, ())
+        own = DnsAnswer(authoritative=above.known, ds=ds.rdatas, ds_ttl=ds.ttl)
+        return {OURS: own, **await self._ask_secondaries(above.origin, name, "DS")}
+
+
+def parent_view(
+    origin: bytes, dnskeys: Collection[bytes], answers: Mapping[str, DnsAnswer]
+) -> ParentView:
+    """Return what the answers of `ZoneSurvey.parent` say about these keys."""
+    certain = {server: said for server, said in answers.items() if said.answers}
+    shown = {
+        server: frozenset(key for key in dnskeys for ds in said.ds if matches(origin, key, ds))
+        for server, said in certain.items()
+    }
+    return ParentView(
+        {server: shown.get(server) for server in answers},
+        max((said.ds_ttl for said in certain.values()), default=0),
+        ours=OURS in answers,
+        foreign=any(said.ds and not shown[server] for server, said in certain.items()),
+    )
+
+
+async def _in_time(asking: Awaitable[Answers]) -> Answers:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_SECONDS):
+            return await asking
+    return {}

@@ -1,0 +1,118 @@
+"""Signatures, NSEC records and proofs (8.9, 8.11)."""
+
+import random
+import time
+from dataclasses import replace
+
+import dns.dnssec
+import dns.flags
+import dns.message
+import dns.zone
+import pytest
+from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.respond import Responder
+from smartgw_dns.zones import master
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.edits import EditRefused
+from smartgw_dns.zones.names import key_of_rank, name_of, rank
+from smartgw_dns.zones.zone import Zone
+from tests.dns.signed_zones import KEYS, SIGNING, signed
+from tests.dns.zones import ORIGIN, wire, zone
+from tests.dns_oracle import generate
+from tests.dns_validators import zone_faults
+
+_LABELS = st.lists(st.sampled_from(b"\0\1\2\3a\xff"), min_size=1, max_size=3).map(bytes)
+_NAMES = st.lists(_LABELS.map(lambda label: bytes([len(label)]) + label), max_size=3).map(
+    lambda labels: b"".join(labels) + b"\0"
+)
+
+
+def responder_of(*zones: Zone) -> Responder:
+    made = Responder(bytes(32), 0, time.time)
+    made.catalog = Catalog.of(zones)
+    return made
+
+
+@settings(max_examples=50)
+@given(st.lists(_NAMES))
+def test_ranks_are_in_canonical_order(keys: list[bytes]) -> None:
+    """8.9: names sort as RFC 4034 6.1 says, whatever octets they have."""
+    assert [*map(key_of_rank, sorted(map(rank, keys)))] == sorted(keys, key=name_of)
+
+
+def test_the_order_follows_changes() -> None:
+    """8.9: the order stays right while its runs split and vanish, and former versions stay."""
+    keys = [wire(f"n{number}.z.") for number in range(1_500)]
+    random.Random(1).shuffle(keys)
+    full = NameOrder.of([ORIGIN]).changed(dict.fromkeys(keys, True))
+    few = full.changed(dict.fromkeys(keys[2:], False))
+    assert [*full.after(rank(ORIGIN))] == sorted(keys, key=rank)
+    assert [*few.after(rank(ORIGIN))] == sorted(keys[:2], key=rank)
+    assert all(full.floor(rank(b"\1x" + key)) == rank(key) for key in keys)
+
+
+def test_signatures_are_those_of_dnspython() -> None:
+    """8.9: a signature follows from records, key and week alone (RFC 6979)."""
+    made = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
+    read = dns.zone.from_text("".join(master.write(made)), relativize=False)
+    private = PrivateECDSAP256SHA256.from_pem(KEYS[0].sealed.encode())
+    dnskey = read.find_rrset("z.", "DNSKEY")[0]
+    found = [*read.iterate_rdatasets()]
+    for name, rdataset in (one for one in found if not one[1].covers):
+        theirs = dns.dnssec.sign(
+            (name, rdataset), private, name_of(ORIGIN), dnskey, *made.signer.validity
+        )
+        assert [*read.find_rdataset(name, "RRSIG", rdataset.rdtype)] == [theirs]
+    assert len(found) == 20
+
+
+@pytest.mark.parametrize("number", range(6))
+def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
+    """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
+    drawn = generate(1, number)
+    made = signed(master.read(drawn.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2]))
+    assert zone_faults(drawn.origin, "".join(master.write(made))) == ""
+    caching = responder_of(made)
+    for name in {name for name, _ in drawn.questions[:12]}:
+        for label, rdtype, dnssec in (
+            *((label, "A", True) for label in ("0.", "z.", "b.", "1.", "")),
+            *(("", "CAA", True), ("", "NSEC", True), ("y.", "A", False)),
+        ):
+            packet = dns.message.make_query(label + name, rdtype, want_dnssec=dnssec).to_wire()
+            assert caching.udp(packet, "::1") == responder_of(made).udp(packet, "::1")
+
+
+def test_signatures_come_on_request_and_never_in_part() -> None:
+    """8.9: only a query with DO gets proofs, and TC is set if they do not fit."""
+    responder = responder_of(signed(zone("m A 192.0.2.1\n"), None, replace(SIGNING, keys=KEYS)))
+
+    def answer(payload: int, *, dnssec: bool) -> tuple[int, bool]:
+        query = dns.message.make_query("x.z.", "A", want_dnssec=dnssec, payload=payload)
+        found = dns.message.from_wire(responder.udp(query.to_wire(), "::1") or b"")
+        return len(found.authority), bool(found.flags & dns.flags.TC)
+
+    assert answer(1_232, dnssec=True) == (6, False)
+    assert answer(512, dnssec=True) == (0, True)
+    assert answer(512, dnssec=False) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("line", "rule"),
+    [
+        ("a NSEC z. A", "dnssec_records"),
+        ("@ DNSKEY 257 3 13 AAAA", "dnssec_records"),
+        (f"a DS 1 13 2 {'ab' * 32}", "ds_without_ns"),
+        ("* NS ns.elsewhere.", "wildcard_ns"),
+        ("a 2592001 TXT x", "outlives_signatures"),
+    ],
+)
+def test_what_would_not_validate_is_not_signed(line: str, rule: str) -> None:
+    """8.11: neither as a first version nor as a later one."""
+    for before in (None, signed(zone(""))):
+        with pytest.raises(EditRefused) as refused:
+            signed(zone(f"{line}\n"), before)
+        assert refused.value.why.value == rule
