@@ -255,3 +255,15 @@ def test_the_next_generation_gets_the_tunnels(cluster: Cluster) -> None:
             client.join()
             after.stop()
     assert not hasty
+
+
+@pytest.mark.parametrize("length", [0, 2, 9])
+def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int) -> None:
+    """13.10: else a client could write requests to the app that no gateway has seen."""
+
+    def page(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])
+
+    with tunnelled(cluster, gateway, script=each(page)) as host, gateway.downstream() as client:
+        client.send(HANDSHAKE.format(hostname=host.hostname).encode())
+        assert client.answer().status == 400

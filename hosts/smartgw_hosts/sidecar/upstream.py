@@ -282,7 +282,7 @@ class AppConnection(asyncio.Protocol):
             self._until_close = response.length == UNTIL_CLOSE
             self._keep_alive = response.keep_alive and self._request.version == HTTP_11
         self._client.on_head(raw, response)
-        if self._body is not None and self._body.done:
+        if self._client is not None and self._body is not None and self._body.done:
             self._end()
         return True
 

@@ -335,6 +335,12 @@ class TunnelledRequest:
     # ---- what the app answers ----
 
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
+        if self._key and 200 <= response.status < 300:
+            # This status would open a WebSocket (RFC 8441 5), whose bytes the app reads as
+            # requests. Any client can cause it, so it is no fault of the app.
+            self._drop_app(clean=False)
+            self._answer(400, error_body(400, "request_refused", "the app has no WebSocket here"))
+            return
         status = b"%d" % response.status
         self.on_fields(((b":status", status), *field_pairs(response.lines)), False)
 
