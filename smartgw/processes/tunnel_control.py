@@ -46,7 +46,7 @@ from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.dialled import TunnelledHosts
-from smartgw_hosts.tunnel.judge import TunnelTrust, allowed_apps, check_boot, judge
+from smartgw_hosts.tunnel.judge import TunnelTrust, allowed_apps, check_boot, judge, not_enrolled
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
 from smartgw_hosts.tunnel.token_records import token_key
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
@@ -59,6 +59,8 @@ EPHEMERAL_SECONDS: Final = 300.0
 """Time without a tunnel after which the enrolment by an ephemeral token ends."""
 _MAX_APPS: Final = 30_000
 """Apps of the hosts that the next generation is told of, so that the message stays small."""
+_MAX_OF_HOST: Final = 64
+"""Tunnels of one host to one process. It needs two, and some more while old ones finish."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
 
@@ -219,6 +221,8 @@ class HostTunnels:
         try:
             admission = judge(opening, asked.nonce, trust, now, wall)
             if admission.token is not None:
+                if verified is not None and verified.key != described.key:
+                    raise not_enrolled()  # the id belongs to a host of the platform
                 await self._enrol(admission.token, opening)
             elif admission.unconfirmed:
                 claim = HostClaim(claims.host_id, described.key, opening.token)
@@ -229,6 +233,9 @@ class HostTunnels:
             _log.info("tunnel of %s refused: %s", claims.host_id, refused)
             return RefusedTunnel(refused.fault, refused.detail)
         self._strangers.judged(caller, now, good=True)
+        places = [place for place, _ in self.hosts.tunnels(claims.host_id)]
+        if places.count(asked.place_id) >= _MAX_OF_HOST:
+            return RefusedTunnel(OpeningFault.OVERLOADED, "this host has too many tunnels here")
         grant = self._grant_of(claims.host_id, described.key)
         self.hosts.opened((asked.place_id, asked.number), opening, grant, time.monotonic())
         self._look()

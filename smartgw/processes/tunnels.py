@@ -5,7 +5,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from smartgw.admission.callers import caller_of, ip_of
 from smartgw.admission.sharing import may_have_more
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from smartgw.config.load import Settings
 
 _MAX_OPENINGS: Final = 256
-"""Maximum number of unfinished openings of a process, and of greetings without one (13.12)."""
+"""Maximum number of unfinished openings of a process (13.12)."""
 _ASIDE_INTERVAL: Final = 0.25
 """At least between two pauses in accepting, which strangers can cause too."""
 _LOOK_SECONDS: Final = 0.005
@@ -130,7 +130,6 @@ class Tunnels:
         self._step_aside = step_aside
         self._aside_at = 0.0
         self._windows = Windows()
-        self._nonces: dict[Http1Downstream, OpeningNonce] = {}
         self._opening: set[asyncio.Task[None]] = set()
         self._tunnels: dict[int, TunnelClient] = {}
         self._count = 0
@@ -185,11 +184,7 @@ class Tunnels:
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
         nonce = encode64(os.urandom(NONCE_BYTES))
-        self._nonces.pop(downstream, None)
-        if len(self._nonces) >= _MAX_OPENINGS:
-            # The oldest, for a host answers at once, and strangers may never do.
-            del self._nonces[next(iter(self._nonces))]
-        self._nonces[downstream] = OpeningNonce(nonce, time.monotonic())
+        downstream.nonce = OpeningNonce(nonce, time.monotonic())
         now = self.pools.loop.time()
         if now >= self._aside_at:
             # The host needs every worker, and the kernel may always lead it to the same one.
@@ -199,7 +194,8 @@ class Tunnels:
         self._answer(exchange, 200, [], body, close=False)
 
     async def _take(self, exchange: Exchange, downstream: Http1Downstream) -> None:
-        nonce, pause = self._nonces.pop(downstream, None), _LOOK_SECONDS
+        nonce, pause = cast("OpeningNonce | None", downstream.nonce), _LOOK_SECONDS
+        downstream.nonce = None
         try:
             length = opening_length(exchange.request)
             while not (exchange.request_done or exchange.over):

@@ -77,3 +77,13 @@ def test_an_id_joins_in_one_way() -> None:
     assert hosts.yields(replace(record, boot=6))
     hosts.ended(("a", 1), "lost", 2.0)
     assert hosts.records() == []
+
+
+def test_a_boot_counts_only_while_it_has_tunnels() -> None:
+    """13.3: a host may come back with its clock in 1970, or after a thief with the highest boot."""
+    hosts = TunnelledHosts(patience=2.0, kept=300.0)
+    hosts.opened(("a", 1), opening(9, ready=False), GRANT, 1.0)
+    hosts.ended(("a", 1), "lost", 2.0)
+    hosts.opened(("a", 2), opening(5), GRANT, 3.0)
+    assert hosts.boots == {"gpu-7": 5}
+    assert [one.reason for one in hosts.records()] == ["verified"]

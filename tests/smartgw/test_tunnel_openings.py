@@ -43,11 +43,10 @@ def gateway() -> Iterator[Gateway]:
 
 def test_strangers_keep_no_host_out(gateway: Gateway) -> None:
     """13.12: who asks for greetings and says no more takes nobody's place."""
-    with contextlib.ExitStack() as strangers:
-        for _ in range(257):
-            client = strangers.enter_context(gateway.downstream())
-            client.send(GREET)
-            assert client.answer().status == 200
+    before = json.loads((CASES / "gateway.json").read_text())["nonce"]
+    cases = map(json.loads, (CASES / "openings.jsonl").read_text().splitlines())
+    good = next(case for case in cases if case["answer"]["status"] == 101)
+    assert answer(gateway, good, before, strangers=257) == good["answer"]
 
 
 def resigned(request: bytes, seed: str, nonce: str, before: str) -> bytes:
@@ -68,11 +67,20 @@ def resigned(request: bytes, seed: str, nonce: str, before: str) -> bytes:
     return request.replace(found[1], encode64(signature).encode())
 
 
-def answer(gateway: Gateway, case: dict[str, Any], before: str) -> dict[str, Any]:
-    """Return the gateway's answer to an opening, in the form of the cases."""
-    with gateway.downstream() as client:
+def answer(
+    gateway: Gateway, case: dict[str, Any], before: str, strangers: int = 0
+) -> dict[str, Any]:
+    """Return the gateway's answer to an opening, in the form of the cases.
+
+    So many `strangers` ask for greetings between the two requests of the host.
+    """
+    with gateway.downstream() as client, contextlib.ExitStack() as others:
         client.send(GREET)
         nonce = json.loads(client.answer().body)["nonce"]
+        for _ in range(strangers):
+            stranger = others.enter_context(gateway.downstream())
+            stranger.send(GREET)
+            assert stranger.answer().status == 200
         request = base64.b64decode(case["request"])
         client.send(resigned(request, case["seed"], nonce, before))
         got = client.head()

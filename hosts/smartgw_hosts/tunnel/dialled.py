@@ -117,7 +117,9 @@ class TunnelledHosts:
         """Add a tunnel. What a host says with the newest boot and sequence applies."""
         claims, host = opening.claims, self._host(opening, now)
         before = host.opening.claims
-        if (claims.boot, claims.sequence) >= (before.boot, before.sequence):
+        # A process without tunnels has ended, and the next one may have a lower number.
+        other = not host.tunnels and claims.boot != before.boot
+        if other or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
             host.opening = opening
         host.tunnels[tunnel] = Tunnel(claims.host_id, now)
         self._tunnels[tunnel] = claims.host_id

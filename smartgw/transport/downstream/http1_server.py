@@ -49,7 +49,12 @@ _LINGER_ROUNDS = 6
 
 
 class Http1Downstream(TimedDownstream, asyncio.Protocol):
-    """A connection from a client, a proxy or a peer's gateway."""
+    """A connection from a client, a proxy or a peer's gateway.
+
+    Attributes:
+        nonce: what a host that opens a tunnel on it has to sign, else None. It is kept here, where
+            no stranger's greeting can displace it.
+    """
 
     __slots__ = (
         "_body",
@@ -63,6 +68,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_listening",
         "_processing",
         "_sized",
+        "nonce",
         "transport",
     )
 
@@ -77,6 +83,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     ) -> None:
         """For the arguments, see `ClientAddress`."""
         super().__init__(listening.address(scheme, client, stranger), listening.handler, listening)
+        self.nonce: object = None
         self._listening = listening
         self._buffer = b""
         self._body: ChunkedBody | None = None

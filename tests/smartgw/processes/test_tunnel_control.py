@@ -65,7 +65,7 @@ class Gateway:
             raise RuntimeError("an error of the gateway")
 
     async def open(
-        self, key: str = HOST, token: str | None = None
+        self, key: str = HOST, token: str | None = None, number: int = 1
     ) -> AdmittedTunnel | OpeningFault:
         """Judge an opening of the host with this key."""
         identity = identity_of(key)
@@ -77,7 +77,7 @@ class Gateway:
         opening = read_opening(data, len(data))
         nonce = OpeningNonce(GREETING.nonce, time.monotonic())
         answer = await self.tunnels.judge(
-            AskedOpening(PLACE, 1, opening, nonce, "127.0.0.1", local=True)
+            AskedOpening(PLACE, number, opening, nonce, "127.0.0.1", local=True)
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
 
@@ -135,6 +135,13 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.hosts.boots[HOST] = 2
     assert await gateway.open() is OpeningFault.SUPERSEDED_BOOT
+    # Nor does a token get its id.
+    gateway.tunnels.hosts.boots[HOST] = 1
+    token = EnrolmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
+    await gateway.durable.write(token, 0)
+    gateway.tunnels.follow(gateway.durable.desired)
+    assert await gateway.open("another", "join-1.a") is OpeningFault.NOT_ENROLLED
+    gateway.tunnels.hosts.boots[HOST] = 2
     assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
     await gateway.tunnels.stop()
 
@@ -171,4 +178,14 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert await gateway.open("another", "join-1.secret") is OpeningFault.TOKEN_OVER
+    await gateway.tunnels.stop()
+
+
+async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
+    """13.12: no limit of an address counts tunnels, so those of a host have their own."""
+    gateway = Gateway(tmp_path, "first-use")
+    answers = [await gateway.open(number=number) for number in range(66)]
+    assert answers.count(OpeningFault.OVERLOADED) == 2
+    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    assert isinstance(await gateway.open(), AdmittedTunnel)
     await gateway.tunnels.stop()
