@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.errors import Reason
-from smartgw.plugins.passwords import is_hash
+from smartgw.plugins.passwords import NO_PASSWORD, is_hash
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.routed import Routed
 
@@ -64,8 +64,8 @@ class BasicAuthPlugin(Plugin):
         hashed = self._hashes.get(name)
         if hashed is None:
             # As slow as a wrong password, so that names cannot be guessed one by one.
-            name, hashed = b"", next(iter(self._hashes.values()))
-            password = b"\0" + password
+            # With the name in it, no other name's result is remembered for this one.
+            return CheckPassword(name + b":" + password, NO_PASSWORD)
         return CheckPassword(password, hashed)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:

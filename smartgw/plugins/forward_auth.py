@@ -14,7 +14,7 @@ from smartgw.plugins.headers import change_lines
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.document import UpstreamUrl
 from smartgw.rules.form import shown
-from smartgw.rules.paths import has_dots, readings, segments_of
+from smartgw.rules.paths import may_have_dots
 from smartgw.rules.routed import PluginAnswer, Routed
 from smartgw.transport.headers import VIA
 from smartgw_hosts.http.syntax import is_token, name_as_read
@@ -84,7 +84,8 @@ class ForwardAuthPlugin(Plugin):
         request = exchange.request
         if _NAME in request.noted.get(VIA, b""):
             return PluginRefusal(Reason.LOOP_DETECTED)
-        if routed.found is None and _may_have_dots(request.target.partition(b"?")[0]):
+        # The service would judge `/public/../admin` by its beginning. Routes refuse it (15.7).
+        if routed.found is None and may_have_dots(request.target.partition(b"?")[0]):
             return PluginRefusal(Reason.AMBIGUOUS_PATH)
         lines = [
             line
@@ -117,14 +118,3 @@ class ForwardAuthPlugin(Plugin):
         # A service renews its session so.
         routed.added += [line for name, line in named if name == b"set-cookie"]
         return None
-
-
-def _may_have_dots(path: bytes) -> bool:
-    """Return whether the app could read a dot segment in a path, as 15.7 says where it has routes.
-
-    The service would judge `/public/../admin` by its beginning.
-    """
-    if b"/." not in path and b"%" not in path and b"\\" not in path:
-        return False
-    ways = readings(segments_of(path), slashed=False)
-    return ways is None or any(has_dots(way) for way in ways)

@@ -10,6 +10,8 @@ _COST: Final = 14
 """Base-2 logarithm of the cost: a hash takes some 40 ms and 16 MiB."""
 SALT_BYTES: Final = 16
 _HASH: Final = re.compile(r"\$scrypt\$ln=14,r=8,p=1\$([A-Za-z0-9+/]{22})\$([A-Za-z0-9+/]{43})\Z")
+NO_PASSWORD: Final = f"$scrypt$ln={_COST},r=8,p=1${'A' * 22}${'A' * 43}"
+"""A hash that no known password has."""
 
 
 def hash_password(password: bytes, salt: bytes) -> str:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_from_bytes
 
 from smartgw.plugins.plugin import PluginForm
-from smartgw.rules.paths import behind, has_dots, segments_of
+from smartgw.rules.paths import behind, has_dots, may_have_dots, segments_of
 from smartgw.rules.patterns import TAKEN
 from smartgw.rules.routed import Routed
 
@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 _MAX_BYTES: Final = 2_048
+_MAX_PIECES: Final = 16
+"""Each may be as long as the request's target."""
 _PIECE: Final = re.compile(r"\{([^{}]*)\}")
 _AUTHORITY: Final = r"(?:\{host\}|[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?"
 # What follows the authority must not be able to continue it.
@@ -46,6 +48,8 @@ class Template:
         elif re.search(r"[\0-\x20\x7f\\{}]", _PIECE.sub("", text)):
             wrong = "a space, a backslash, a single brace or a control character"
             settings.refuse("to", f"has {wrong}: write %XX")
+        elif text.count("{") > _MAX_PIECES:
+            settings.refuse("to", f"has too many parts of the request: write {_MAX_PIECES} at most")
         self._origin = _pieces(origin)
         self._path = _pieces(path)
         self.has_query = "?" in path or "{query}" in path
@@ -61,10 +65,12 @@ class Template:
         """Return path and query for the app, or None if a variable would make a dot segment."""
         filled = _fill(self._path, exchange, routed)
         path, mark, query = filled.partition(b"?")
-        if has_dots(segments_of(path)):
-            return None
         if path[:1] != b"/":
             path = b"/" + path
+        table = None if exchange.vhost is None else exchange.vhost.policy.rules
+        literal = table is not None and table.rules.literal_paths
+        if has_dots(segments_of(path)) if literal else may_have_dots(path):
+            return None
         return path + (mark + query if self.has_query else query_of(exchange.request.target))
 
     def location(self, exchange: "Exchange", routed: Routed) -> bytes:

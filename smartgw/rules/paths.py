@@ -14,6 +14,9 @@ MAX_WORK: Final = 65_536
 """Of all readings of a path, the bytes, and 32 for each segment. Usual are some hundred."""
 _END: Final = re.compile(rb"[\0-\x1f\x7f?#]")
 """What ends a decoded path for some hosts, and no name of a page has."""
+_SPACES: Final = b"\x85\xa0"
+"""White space for hosts that read the request line as Latin-1."""
+_PARAMETERS: Final = re.compile(rb";[^/]*")
 
 
 @dataclass(frozen=True)
@@ -64,11 +67,21 @@ def folded(segments: Segments) -> Segments:
 def _fold(segment: bytes) -> bytes:
     if segment.isascii():
         return segment.lower()
-    return segment.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")
+    # Some hosts compare capitals, where the Turkish i without a dot is a plain I.
+    text = segment.decode(errors="surrogateescape").upper().casefold()
+    return text.encode(errors="surrogateescape")
 
 
-def readings(segments: Segments, *, slashed: bool) -> list[Segments] | None:
-    """Return all ways to read a path, the given one first, except for those that ignore case.
+def may_have_dots(path: bytes) -> bool:
+    """Return whether a lax host could read a dot segment in a raw path."""
+    if b"/." not in path and b"%" not in path and b"\\" not in path:
+        return False
+    ways = readings(path, slashed=False)
+    return ways is None or any([has_dots(way) for way in ways])
+
+
+def readings(raw: bytes, *, slashed: bool) -> list[Segments] | None:
+    """Return all ways to read a raw path, the exact one first, except for those that ignore case.
 
     A host may take any of the steps in any order and several times. None: there are too many, as
     only an attack has.
@@ -76,8 +89,8 @@ def readings(segments: Segments, *, slashed: bool) -> list[Segments] | None:
     Args:
         slashed: a slash at the end may be added too, because some pattern has one.
     """
-    found = {segments: None}
-    left = [segments]
+    found = {segments_of(spelling): None for spelling in _before_decoding(raw)}
+    left = list(found)
     work = 0
     while left:
         path = left.pop()
@@ -91,15 +104,27 @@ def readings(segments: Segments, *, slashed: bool) -> list[Segments] | None:
     return list(found)
 
 
+def _before_decoding(raw: bytes) -> list[bytes]:
+    """Return a path, and what hosts make of it while `%5C` and `%3B` are still plain text."""
+    found = [raw]
+    if raw[-1:] in _SPACES:
+        found.append(raw.rstrip(_SPACES))
+    if b"\\" in raw and b"%" in raw:
+        found += [path.replace(b"\\", b"/") for path in found]
+    if b";" in raw and b"%" in raw:
+        found += [_PARAMETERS.sub(b"", path) for path in found]
+    return found
+
+
 def _read_on(path: Segments, slashed: bool) -> list[Segments]:
     """Return the path after each step that a lax host may take next."""
     whole = b" ".join(path)
     found: list[Segments] = []
     if b"%" in whole:
         found.append(tuple([unquote_to_bytes(segment) for segment in path]))
-    if b"/" in whole or b"\\" in whole:
-        parts = [segment.replace(b"\\", b"/").split(b"/") for segment in path]
-        found.append(tuple([part for some in parts for part in some]))
+    for slash in (b"/", b"\\"):
+        if slash in whole:
+            found.append(tuple([part for segment in path for part in segment.split(slash)]))
     if b";" in whole:
         found.append(tuple([segment.partition(b";")[0] for segment in path]))
     if _END.search(whole):

@@ -33,6 +33,8 @@ _Ends = dict[bytes, list[Row]]
 MAX_LOOKS: Final = 50_000
 """Matches that a request is compared with, and values that it has for a text with `*`. Usual are
 some ten; more would keep other requests waiting."""
+_LOOK_BYTES: Final = 256
+"""Bytes of values whose search takes as long as one look."""
 
 
 class _TooManyLooksError(Exception):
@@ -135,7 +137,7 @@ class _Asked:
                 if glob[0] not in given:
                     return False
             else:
-                self.looks -= len(given)
+                self.looks -= len(given) + sum(map(len, given)) // _LOOK_BYTES
                 if self.looks < 0:
                     raise _TooManyLooksError
                 if not any([fits(glob, value) for value in given]):
@@ -211,9 +213,9 @@ class RouteTable:
         paths = [match.path for route in rules.routes for match in route.matches]
         cased = any(folded(path.segments) != path.segments for path in paths)
         self._slashed = any(path.whole and path.segments[-1:] == (b"",) for path in paths)
+        self._guards_differ = len({row.guards for row in self.rows}) > 1
         # Whether a host might take a path for that of another route with another guard.
-        guards = {row.guards for row in self.rows}
-        self._guarded = len(guards) > 1 and not rules.literal_paths
+        self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
         self._always_odd = cased or self._slashed
 
@@ -244,7 +246,7 @@ class RouteTable:
         odd = _ODD.search(path) is not None
         if not self.rules.literal_paths:
             if odd:
-                ways = readings(segments, slashed=self._slashed)
+                ways = readings(path, slashed=self._slashed)
                 if ways is None or any([has_dots(way) for way in ways]):
                     return Missing(Reason.AMBIGUOUS_PATH)
             elif has_dots(segments):
@@ -256,9 +258,14 @@ class RouteTable:
             return Missing(Reason.NO_ROUTE)
         if self._guarded and (odd or self._always_odd):
             if ways is None:
-                ways = readings(segments, slashed=self._slashed)
+                ways = readings(path, slashed=self._slashed)
             if ways is None or self._evades(row, ways, asked):
                 return Missing(Reason.AMBIGUOUS_PATH)
+        if self._guards_differ and not method.isupper():
+            # Many frameworks turn a method into capitals before they look at it.
+            asked.method = method.upper()
+            if self._evades(row, ways or [segments], asked):
+                return Missing(Reason.BAD_REQUEST)
         if self.rules.literal_paths and _rewrites(row.route) and has_dots(segments):
             return Missing(Reason.AMBIGUOUS_PATH)
         pattern = row.match.path

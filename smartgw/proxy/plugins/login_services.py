@@ -1,6 +1,7 @@
 """Asks login services for the plugin `forward_auth`."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
@@ -22,10 +23,12 @@ _MAX_BODY: Final = 1 << 20
 _MAX_ASKED: Final = 2_000
 """Questions in progress, of all apps."""
 _MAX_SERVICES: Final = 64
-"""Services whose connections are kept."""
+"""Services whose connections are kept while nobody asks them."""
 _MAX_CONNECTIONS: Final = 50
 """To one service."""
 Then = Callable[[Exchange, object], None]
+_Service = tuple[bool, str, int]
+"""Whether it speaks TLS, its host and its port."""
 
 
 class LoginServices:
@@ -36,7 +39,8 @@ class LoginServices:
         self._dialler = dialler
         self._asked: dict[str, int] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._sessions: dict[tuple[bool, str, int], aiohttp.ClientSession] = {}
+        self._sessions: dict[_Service, aiohttp.ClientSession] = {}
+        self._busy: Counter[_Service] = Counter()
 
     def ask(self, exchange: Exchange, asked: AskService, then: Then) -> object:
         """Return None: `then` gets the result later. Return UNAVAILABLE if too many wait."""
@@ -52,7 +56,8 @@ class LoginServices:
         """Give up all questions, and close all connections."""
         for task in self._tasks:
             task.cancel()
-        for session in self._sessions.values():
+        sessions, self._sessions = self._sessions, {}
+        for session in sessions.values():
             await session.close()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
@@ -62,6 +67,8 @@ class LoginServices:
 
     async def _run(self, exchange: Exchange, asked: AskService, then: Then, app: str) -> None:
         result: object = UNAVAILABLE
+        service = _service_of(asked.url)
+        self._busy[service] += 1
         try:
             async with asyncio.timeout(_SECONDS):
                 result = await self._get(asked)
@@ -71,7 +78,18 @@ class LoginServices:
             self._asked[app] -= 1
             if not self._asked[app]:
                 del self._asked[app]
+            self._release(service)
         then(exchange, result)
+
+    def _release(self, service: _Service) -> None:
+        """Count the end of a question. Of too many sessions, close the oldest one without any."""
+        self._busy[service] -= 1
+        if self._busy[service]:
+            return
+        del self._busy[service]
+        if len(self._sessions) - len(self._busy) > _MAX_SERVICES:
+            oldest = next(key for key in self._sessions if key not in self._busy)
+            self._start(self._sessions.pop(oldest).close())
 
     async def _get(self, asked: AskService) -> object:
         url = asked.url
@@ -104,7 +122,7 @@ class LoginServices:
 
     def _session(self, url: UpstreamUrl) -> aiohttp.ClientSession:
         """Return the session of a service. Each has its own, so that a slow one delays no other."""
-        key = url.https, url.host, url.port
+        key = _service_of(url)
         session = self._sessions.pop(key, None)
         if session is None:
 
@@ -123,9 +141,10 @@ class LoginServices:
                 auto_decompress=False,
                 skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
             )
-            if len(self._sessions) >= _MAX_SERVICES:
-                oldest = next(iter(self._sessions))
-                self._start(self._sessions.pop(oldest).close())
         # Behind all others, so that the first is the one that was not used for longest.
         self._sessions[key] = session
         return session
+
+
+def _service_of(url: UpstreamUrl) -> _Service:
+    return url.https, url.host, url.port

@@ -16,6 +16,8 @@ from smartgw.transport.exchange import Exchange
 _MAX_WAITING: Final = 64
 _MAX_OF_APP: Final = 8
 """Checks of one app that wait, so that a flood at one door closes no other."""
+_MAX_OF_CHECK: Final = 256
+"""Requests that wait for one check: a browser asks for all files of a page at once."""
 _MAX_KNOWN: Final = 4_096
 _NICE: Final = 10
 Then = Callable[[Exchange, object], None]
@@ -26,7 +28,10 @@ class PasswordChecks:
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
-        self._known: dict[bytes, bool] = {}
+        # Apart, so that a flood of wrong passwords signs nobody out.
+        self._right: set[bytes] = set()
+        self._wrong: set[bytes] = set()
+        self._checking: dict[bytes, list[tuple[Exchange, Then]]] = {}
         self._waiting: dict[str, int] = {}
         self._thread = ThreadPoolExecutor(1, "passwords", _calm)
 
@@ -34,14 +39,19 @@ class PasswordChecks:
         """Return whether a password is right, or None: then `then` gets it later."""
         text = asked.hashed.encode() + asked.password
         key = hashlib.blake2b(text, key=self._secret, digest_size=16).digest()
-        known = self._known.get(key)
-        if known is not None:
-            return known
+        if key in self._right or key in self._wrong:
+            return key in self._right
+        if (same := self._checking.get(key)) is not None:
+            if len(same) >= _MAX_OF_CHECK:
+                return BUSY
+            same.append((exchange, then))
+            return None
         assert exchange.vhost is not None
         app, waiting = exchange.vhost.app_id, self._waiting
         if waiting.get(app, 0) >= _MAX_OF_APP or sum(waiting.values()) >= _MAX_WAITING:
             return BUSY
         waiting[app] = waiting.get(app, 0) + 1
+        self._checking[key] = [(exchange, then)]
 
         def done(future: asyncio.Future[bool]) -> None:
             if future.cancelled():
@@ -49,10 +59,13 @@ class PasswordChecks:
             waiting[app] -= 1
             if not waiting[app]:
                 del waiting[app]
-            if len(self._known) >= _MAX_KNOWN:
-                self._known.clear()
-            self._known[key] = future.result()
-            then(exchange, self._known[key])
+            right = future.result()
+            known = self._right if right else self._wrong
+            if len(known) >= _MAX_KNOWN:
+                known.clear()
+            known.add(key)
+            for waiter, tell in self._checking.pop(key):
+                tell(waiter, right)
 
         loop = asyncio.get_running_loop()
         work = loop.run_in_executor(self._thread, matches, asked.password, asked.hashed)

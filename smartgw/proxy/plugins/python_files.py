@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
+_MAX_RAISING: Final = 1_000
+"""Apps whose exceptions are counted for one file."""
 _INTERPRETER: Final = Path(plugins.__file__).with_name("interpreter.py")
 
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
@@ -33,14 +35,19 @@ def command(file: Path, settings: "PluginsConfig") -> list[str]:
 
 
 class _File:
-    """A file that exists. `version` changes with its content, `looked` is when it was read."""
+    """A file that exists. `version` changes with its content, `looked` is when it was read.
 
-    __slots__ = ("circuit", "looked", "process", "version")
+    `circuit` counts the ends of its processes. `raising` counts exceptions by app, because the
+    settings or the clients of one app can cause them.
+    """
+
+    __slots__ = ("circuit", "looked", "process", "raising", "version")
 
     def __init__(self, version: int) -> None:
         self.version = version
         self.looked = 0.0
         self.circuit = Circuit()
+        self.raising: dict[str, Circuit] = {}
         self.process: PythonProcess | None = None
 
 
@@ -61,6 +68,9 @@ class PythonFiles:
         if file is None or now - file.looked >= _LOOK_SECONDS:
             file = self._look(asked.file, now)
         if file is None or file.circuit.is_open(now):
+            return FAILED
+        raising = file.raising.get(_app_of(exchange)) if file.raising else None
+        if raising is not None and raising.is_open(now):
             return FAILED
         process = file.process
         if process is None:
@@ -112,7 +122,7 @@ class PythonFiles:
     def _start(self, name: str, file: _File) -> PythonProcess:
         def on_result(call: Call, result: object) -> None:
             if isinstance(result, dict) and "failed" in result:
-                self._failed(name, file, f"raised {result['failed']}")
+                self._raised(name, file, _app_of(call[0]), result["failed"])
                 result = FAILED
             call[2](call[0], result)
 
@@ -157,6 +167,18 @@ class PythonFiles:
             if result is not None:
                 then(exchange, result)
 
+    def _raised(self, name: str, file: _File, app_id: str, error: object) -> None:
+        _log(logging.WARNING, name, f"the plugin {name} raised {error}")
+        if len(file.raising) >= _MAX_RAISING:
+            file.raising.clear()
+        if file.raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
+            text = f"the plugin {name} keeps failing for {app_id} and is left alone"
+            _log(logging.WARNING, f"{name} alone", f"{text} for {SECONDS:.0f} s")
+            if file.process is not None:
+                # Its state may be what is broken.
+                process, file.process = file.process, None
+                process.retire()
+
     def _failed(self, name: str, file: _File, what: str) -> None:
         _log(logging.WARNING, name, f"the plugin {name} {what}")
         if file.circuit.failed(self._loop.time()):
@@ -165,3 +187,7 @@ class PythonFiles:
             )
             if file.process is not None:
                 file.process.retire()
+
+
+def _app_of(exchange: Exchange) -> str:
+    return "" if exchange.vhost is None else exchange.vhost.app_id

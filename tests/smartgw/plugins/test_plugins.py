@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,7 @@ from smartgw.plugins.passwords import hash_password
 from tests.gateway import Host, wait_until
 from tests.plugged import Plugged
 from tests.raw_http import Answer
-from tests.servers import Valkey
+from tests.servers import PATIENCE, Valkey
 from tests.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, answering, each
 
 HELD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
@@ -322,3 +324,50 @@ def logged(log: Path, request_id: str) -> dict[str, Any]:
     wait_until(lambda: request_id in log.read_text())
     lines = map(json.loads, log.read_text().splitlines())
     return next(line for line in lines if line["request_id"] == request_id)
+
+
+def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
+    """15.7: `v..;` is no dot segment, but what a rewrite takes of it is one for lax hosts."""
+    rewrite = {"rewrite": {"to": "/public/{n}{rest}"}}
+    route = {"name": "files", "match": [{"prefix": "/v{n}"}], "plugins": [rewrite]}
+    host = plugged.app({"routes": [route]})
+    paths = ("/v../admin", "/v..;/admin", "/v..%2Fadmin", "/v%252e./admin", "/v1..2/a")
+    assert [ask(plugged, host, path).status for path in paths] == [400, 400, 400, 400, 200]
+
+
+def test_many_login_services_end_no_question(plugged: Plugged) -> None:
+    """15.13: an app that names more services than are kept costs other apps no login."""
+    may_answer = threading.Event()
+
+    def slow(connection: Connection, request: Request) -> None:
+        may_answer.wait(PATIENCE)
+        connection.reply(b"")
+
+    routes = [
+        {
+            "name": f"r{number}",
+            "match": [{"path": f"/{number}"}],
+            "plugins": [{"forward_auth": {"url": f"http://127.0.1.{number}:1"}}],
+        }
+        for number in range(70)
+    ]
+    greedy, service = plugged.app({"routes": routes}), Upstream(each(slow))
+    host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
+    with plugged.gateway.downstream() as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        wait_until(lambda: service.requests)
+        assert {ask(plugged, greedy, f"/{number}").status for number in range(70)} == {503}
+        may_answer.set()
+        assert client.answer().status == 200
+    service.close()
+
+
+def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
+    """15.13: a browser asks for all files of a page before the first check has ended."""
+    host = plugged.app([{"basic_auth": {"users": {"a": hash_password(b"b", os.urandom(16))}}}])
+    head = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nAuthorization: Basic YTpi\r\n\r\n"
+    with ExitStack() as stack:
+        clients = [stack.enter_context(plugged.gateway.downstream()) for _ in range(20)]
+        for client in clients:
+            client.send(head.encode())
+        assert {client.answer().status for client in clients} == {200}

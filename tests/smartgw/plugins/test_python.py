@@ -242,3 +242,14 @@ def test_the_circuit() -> None:
     assert [circuit.failed(99.0 + n) for n in range(FAILURES)] == [False] * 4 + [True]
     assert circuit.is_open(103.0 + SECONDS - 0.1)
     assert not circuit.is_open(103.0 + SECONDS)
+
+
+def test_errors_at_one_app_close_no_other(plugged: Plugged) -> None:
+    """15.14: both name the same file, and the settings of one make it raise."""
+    (plugged.files / "shared.py").write_text("def before_request(request): request.settings['a']")
+    bad, good = (
+        plugged.app([{"python": {"file": "shared.py", "settings": settings}}])
+        for settings in ({}, {"a": 1})
+    )
+    assert {plugged.gateway.ask(bad.hostname).status for _ in range(FAILURES + 1)} == {503}
+    assert plugged.gateway.ask(good.hostname).status == 200

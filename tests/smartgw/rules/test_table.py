@@ -273,3 +273,45 @@ def test_faults_name_what_to_write() -> None:
         (fault,) = refused.value.faults
         assert fault.pointer == f"/routes/0/{pointer}"
         assert remedy in fault.message
+
+
+def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
+    """Return a table with a guard for one match, and none for all other requests."""
+    closed = {"name": "closed", "match": [match], "plugins": [lax_paths.GUARD]}
+    return RouteTable("shop", read({"routes": [closed, {"name": "all"}], **more}))
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        b"/users/a%2Fb\\admin",  # Node's URL parser splits at a backslash, and decodes later
+        b"/users/a%5Cb\\admin",
+        b"/users/a%5Cb%2Fadmin",  # WSGI decodes first, and keeps backslashes
+        b"/users/%3Ba/admin;x",  # servlets cut first, and decode later
+        b"/users/a/admin\xa0",  # a space in Latin-1, for Python's http.server
+        b"/users/a/admin\x85",
+        b"/users/a/adm%C4%B1n",  # its capitals are ADMIN
+    ],
+)
+def test_a_host_may_be_lax_in_one_way_only(path: bytes) -> None:
+    """15.7: all lax steps together lead past the guarded pattern, but one alone leads to it."""
+    table = guarding({"path": "/users/{id}/admin"})
+    assert table.find(b"GET", b"x", b"", path, []) == Missing(Reason.AMBIGUOUS_PATH)
+
+
+@pytest.mark.parametrize("literal", [False, True])
+def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
+    """15.7: Flask, Django and aiohttp take `post` for POST."""
+    table = guarding({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
+    for path in (b"/a",) if literal else (b"/a", b"/A"):
+        assert table.find(b"Post", b"x", b"", path, []) == Missing(Reason.BAD_REQUEST)
+    assert isinstance(table.find(b"post", b"x", b"", b"/b", []), FoundRoute)
+    assert isinstance(table.find(b"get", b"x", b"", b"/a", []), FoundRoute)
+
+
+def test_a_long_value_counts_as_many() -> None:
+    """15.15: each text with `*` searches all of it."""
+    routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
+    table = RouteTable("shop", read({"routes": routes}))
+    for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEAD_TOO_LARGE)):
+        assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == Missing(reason)
