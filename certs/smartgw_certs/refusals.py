@@ -45,8 +45,8 @@ class Consequence:
 _FOR_THE_OPERATOR: Final = frozenset(
     ("userActionRequired", "accountDoesNotExist", "externalAccountRequired")
 )
-_OF_REPLACES: Final = frozenset(("alreadyReplaced", "malformed"))
-"""An authority that does not know the old certificate has no word of its own for that."""
+_OF_REPLACES: Final = frozenset(("alreadyReplaced", "conflict", "malformed", "unauthorized"))
+"""No error type is for an old certificate that is unknown, or that another account ordered."""
 
 
 def consequence(

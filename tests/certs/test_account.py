@@ -17,7 +17,7 @@ from smartgw_certs.account import (
 from smartgw_certs.admission import Way
 from smartgw_certs.checks import read
 from smartgw_certs.identifier import identifier
-from smartgw_certs.refusals import Then
+from smartgw_certs.refusals import Step, Then, consequence
 from smartgw_certs.schedule import Issued, Period, renewal
 from tests.acme2certifier import EXTERNAL_KEY, PROFILES, SIGNS_AS, Acme2Certifier
 from tests.pebble import Pebble
@@ -68,7 +68,7 @@ def test_what_the_authority_refuses_has_a_consequence(pebble: Pebble) -> None:
 def test_an_authority_without_renewal_information_is_told_no_replacement(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: some refuse an order with a member that they did not offer (RFC 9773 5)."""
+    """9.3: some refuse an order with a member that they did not offer (mod_md 406)."""
     sent: list[object] = []
     post = client.ClientNetwork.post
 
@@ -120,3 +120,23 @@ def test_an_authority_may_want_an_external_account(authority: Acme2Certifier) ->
     with pytest.raises(OrderFailed) as refused:
         account.ask()
     assert refused.value.consequence.then is Then.OPERATOR
+
+
+def test_a_certificate_of_another_account_is_renewed() -> None:
+    """9.6: Let's Encrypt refuses to have it replaced, with `unauthorized` (go-acme/lego 2789)."""
+    assert consequence(Step.ORDER, 403, "unauthorized", replaces=True).then is Then.WITHOUT_REPLACES
+    assert consequence(Step.ORDER, 403, "unauthorized").then is Then.LATER
+
+
+def test_an_abandoned_order_stops_no_later_one(pebble: Pebble) -> None:
+    """9.6: no challenge is kept, so none can expire and stop renewals (cert-manager 4676)."""
+
+    def fail(_: Sequence[ChallengeProof]) -> None:
+        raise InterruptedError
+
+    account = Account(pebble.directory, new_account_key(), pebble.ca_file)
+    wanted = OrderWanted(["again.example.com"], [Way.HTTP])
+    with pytest.raises(InterruptedError):
+        account.order(wanted, fail)
+    chain, key = account.order(wanted, lambda _: None)
+    assert read(chain, key, time.time()).names == {"again.example.com"}

@@ -297,7 +297,7 @@ def test_another_cluster_must_see_it_too(site: Site) -> None:
 
 
 def test_a_strangers_sni_orders_nothing(site: Site) -> None:
-    """9.2: who asks for a name gets an alert, and nothing else comes of it."""
+    """9.2: who asks for a name gets an alert, and nothing else comes of it (caddy 4014)."""
     before = site.pebble.log().count("order")
     assert site.shown(site.ports[0], "stranger.example.org") is None
     assert "stranger.example.org" not in site.pebble.log()
