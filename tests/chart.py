@@ -179,6 +179,7 @@ def main(argv: Sequence[str]) -> int:
                     kubernetes_validate.validate(one, version, strict=True)
                 count += len(objects)
                 kinds = {one["kind"]: one for one in objects}
+                # With one replica it would keep a node from being drained (helm/charts 7127).
                 assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
                 settings = configuration(kinds["StatefulSet"])
                 assert settings.rates.requests == SETTINGS["rates"]["requests"]

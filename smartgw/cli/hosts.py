@@ -96,7 +96,7 @@ def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iter
                 yield from wrong_table(value)
                 continue
             if name == "tunnels":
-                value = [_tunnel(one) for one in value]
+                value = "; ".join(_tunnel(one) for one in value)
             if name == "refused_apps":
                 value = [f"{app['app_id']}: {app['reason']}" for app in value]
             text = ", ".join(value) if isinstance(value, list) else value

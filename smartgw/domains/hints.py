@@ -68,7 +68,7 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[Expected])
         case ProofFault.ALTERED:
             return f"the value was changed on its way, it is {seen}: {set_it}, without quotes"
         case ProofFault.WRONG_NAME:
-            return f"the record stands at {seen}: delete it there, and {set_it}"
+            return f"the record stands at {seen}, the wrong name: delete it there, and {set_it}"
         case ProofFault.SHARED_TARGET:
             return f"{seen} is a name that all apps share and proves nothing: {set_it}"
         case ProofFault.NO_CNAME:

@@ -83,7 +83,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.CLUSTER_UNREACHABLE: _Text(
         CRITICAL,
         "{cluster} does not answer: {gateways} ({why}).",
-        "Writes to {apps} get 502. Reads are served by other clusters.{counts}",
+        "Writes to {apps} get 502. Reads go to other clusters' hosts.{counts}",
         "On its machines ({addresses}): systemctl status 'smartgw@*'",
     ),
     ProblemId.CONFIG_REJECTED: _Text(

@@ -219,13 +219,16 @@ class HostWatch:
         """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
         _, last = self._unserved[apps[0]]
         address, names = last.address.partition("://")[2], named(apps)
+        effect = _without_host(names, severe, peers)
+        if severe and len(apps) == 1:
+            effect += f" If that is intended: smartgw apps retire {names}"
         facts = {
             "app": names,
             "cluster": self._cluster,
             "host": last.host_id,
             "at": f" at {address}" if address else "",
             "machine": address.rpartition(":")[0] or "its machine",
-            "effect": _without_host(names, severe, peers),
+            "effect": effect,
         }
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
@@ -236,7 +239,7 @@ def _without_host(apps: str, severe: bool, peers: bool) -> str:
     if not severe:
         return f"Nothing fails yet: the owner cluster of {apps} serves all requests."
     if peers:
-        return f"Writes to {apps} get 503. Reads are served by other clusters."
+        return f"Writes to {apps} get 503. So do reads, unless another cluster has a host."
     return f"Clients of {apps} get 503."
 
 

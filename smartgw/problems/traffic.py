@@ -206,7 +206,7 @@ def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Itera
         "now": _duration(median_ms(counts.times)),
         "usual": _duration(usual),
         "where": f". Only {worst} is slow" if one_of_many else "",
-        "next": f"On the machine of {worst}: top"
+        "next": f"Take it out, then look at its machine: smartgw drain --host {worst}"
         if one_of_many
         else "Look at what the app waits for, such as its database.",
     }

@@ -112,7 +112,7 @@ async def test_a_record_at_the_wrong_name_is_told() -> None:
     world.dns["east"].findings["shop"] = finding
     await world.look()
     (problem,) = judge(watcher.faults("smart-app.test"), GATEWAY)
-    assert problem.message.endswith(f"its proof is missing: the record stands at {DOMAIN}.")
+    assert problem.message.endswith(f"missing: the record stands at {DOMAIN}, the wrong name.")
     assert problem.next.startswith("Delete it there, and set TXT ")
 
 

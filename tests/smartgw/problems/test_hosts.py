@@ -105,6 +105,7 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
     last = "No host of east serves shop: the last one was h0 at 10.0.0.6:9000."
     assert problem.message == last
     assert problem.next == "On 10.0.0.6: systemctl start smartgw-host@h0"
+    assert problem.effect.endswith("If that is intended: smartgw apps retire shop")
     watch.follow([], ["h0"], 320.0)
     (problem,) = problems(watch, 320.0)
     assert problem.message == last

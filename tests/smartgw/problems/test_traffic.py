@@ -43,7 +43,7 @@ def test_a_host_that_becomes_slow() -> None:
     (problem,) = told
     assert problem.id == "app_slow"
     assert problem.message.endswith(" Only shop-2 is slow.")
-    assert problem.next == "On the machine of shop-2: top"
+    assert problem.next == "Take it out, then look at its machine: smartgw drain --host shop-2"
     assert [traffic.send(fast, ("shop-2", 200, 0.08)) for _ in range(STEPS)][-1] == []
 
 

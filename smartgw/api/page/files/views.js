@@ -57,7 +57,7 @@ function now({ clusters, gateways, healthy, hosts, ready, missing }, events, { h
   const reporting = gateways.filter(one => one.current).length;
   return html`<h2>${present.length ? severities.map(([severity, count]) => `${count} ${severity}`).join(", ") : "Nothing is wrong."}</h2>
     <p>${clusters.length ? `${there} of ${plural(clusters.length, "cluster")} · ` : ""}${reporting} of
-      ${plural(gateways.length, "gateway")} · ${healthy} of ${plural(hosts, "host")}</p>
+      ${plural(gateways.length, "gateway")} · ${healthy} of ${plural(hosts, "host")}${clusters.length > 1 ? " in this cluster" : ""}</p>
     ${ready ? nothing : html`<p>${mark("critical", `This gateway is not ready: ${missing.join("; ")}`)}</p>`}
     ${problems(present)}
     ${traffic("The last hour of this gateway", history, events.events)}
