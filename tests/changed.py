@@ -32,11 +32,13 @@ def own(folder: Path, name: str, settings: Config) -> Config:
     """The settings of a gateway whose files are in `folder / name`."""
     (folder / name / "plugins").mkdir(parents=True)
     state: Any = settings.get("state", {})
+    processes: Any = settings.get("processes", {})
     return {
         "gateway": name,
         "plugins": {"dir": str(folder / name / "plugins")},
         "log": {"audit": str(folder / name / "audit.log")},
         **settings,
+        "processes": {"unready_wait": 0, **processes},
         "state": {"bucket": "smartgw", "dir": str(folder / name / "state"), **state},
     }
 

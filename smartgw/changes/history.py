@@ -10,8 +10,16 @@ from typing import Final
 
 from smartgw.problems.changes import MAX_CHANGES, ReportedChange
 from smartgw.state.durable import MAX_CHANGE, ChangeRefused, DurableState, PastWrite
-from smartgw.state.records import Record, RecordKind, Unreadable, decode, kind_of, subject_of
-from smartgw.state.rule_records import RulesHead, RulesPart, rules_part_key
+from smartgw.state.records import (
+    Record,
+    RecordKind,
+    Unreadable,
+    app_of_key,
+    decode,
+    kind_of,
+    subject_of,
+)
+from smartgw.state.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
 
 _REVERSIBLE: Final = frozenset((RecordKind.APPS, RecordKind.RULES, RecordKind.ENROLMENTS))
 _AT_ONCE: Final = 16
@@ -41,12 +49,28 @@ async def past_change(durable: DurableState, generation: int) -> list[PastRecord
     last = await durable.past(revision) if revision > 0 else None
     if last is None or not last.last or last.place > MAX_CHANGE:
         return None
-    revisions = range(revision - last.place + 1, revision + 1)
+    revisions = [*range(revision - last.place + 1, revision + 1)]
+    if last.place == 1:
+        revisions += await _deleted_along(durable, last)
     found: list[PastRecord | None] = []
     for at in range(0, len(revisions), _AT_ONCE):
         some = revisions[at : at + _AT_ONCE]
         found += await asyncio.gather(*(_past_record(durable, one) for one in some))
     return [record for record in found if record is not None] or None
+
+
+async def _deleted_along(durable: DurableState, write: PastWrite) -> list[int]:
+    """Return the revision at which the DELETE of an app removed its rules, just before the app.
+
+    The app must not come back without its guards.
+    """
+    app_id, at = app_of_key(write.key), max(1, write.revision - _MOST_ASKED)
+    if app_id is None or write.value is not None or write.by is None:
+        return []
+    last = None
+    while (found := await durable.past(at, rules_key(app_id))) and found.revision < write.revision:
+        last, at = found, found.revision + 1
+    return [last.revision] if last and last.value is None and last.by == write.by else []
 
 
 async def _past_record(durable: DurableState, revision: int) -> PastRecord | None:

@@ -90,6 +90,7 @@ class Refusals:
         self._has_file = has_file
         self._begun = False
         self._trial_ends = 0.0
+        self._held: StateChange = {}
         self._held_apps: frozenset[str] = frozenset()
 
     def follow(self, wanted: Desired, difference: StateDifference, now: float) -> StateDifference:
@@ -231,8 +232,10 @@ class Refusals:
         if held:
             self.in_force, holding = wanted.after(held)
             self._held_apps = holding.apps
-        apps = released | self._held_apps
-        return replace(difference, apps=difference.apps | apps) if apps else difference
+        if held == self._held and released == self._held_apps:
+            return difference
+        self._held = held
+        return replace(difference, apps=difference.apps | released | self._held_apps)
 
 
 def _records(desired: Desired, keys: Iterable[str]) -> Mapping[str, Record | None]:

@@ -40,7 +40,7 @@ from smartgw.state.durable import (
 from smartgw.state.follow import BucketFollower, Lost
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
-from smartgw.state.view import OnChange, StateCache
+from smartgw.state.view import TURN, OnChange, StateCache
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
 
@@ -58,6 +58,8 @@ SHOWN: Final = 20
 """Looks for a write whose answer was lost, within another `ANSWER_TIMEOUT`."""
 _UNCONFIRMED: Final = 512 << 10
 """Bytes of a batch that are sent before an answer is awaited. The bus buffers 1 MiB."""
+_LOST_BEFORE_TURN: Final = 2
+"""Attempts of a batch that other writes have overtaken, before it asks for a `TURN`."""
 _WITH_HISTORY: Final = frozenset(
     (RecordKind.APPS, RecordKind.RULES, RecordKind.RULE_PARTS, RecordKind.ENROLMENTS)
 )
@@ -259,6 +261,7 @@ class Store:
                     # The NATS servers may have restarted, too, and elect leaders for some seconds.
                     await self._read.wait()
                 async with turn:
+                    await self._give_way()
                     stored = await change(way)
         except (Conflict, NameTaken):
             self._counters["conflicts"] += 1
@@ -343,6 +346,7 @@ class Store:
                 return found if isinstance(found, Stored) else None
 
     async def _commit(self, plan: ChangePlan, way: _Way, dry_run: bool) -> Committed:
+        lost = mine = 0
         while True:
             await self._look()
             self._followed()
@@ -360,9 +364,24 @@ class Store:
                 revision = await self._send_batch(desired, change, seen if alone else None, way)
             except JetStreamError as refused:
                 await self._catch_up(refused)
+                lost += 1
+                if lost % _LOST_BEFORE_TURN == 0 and len(change) > 1:
+                    mine = await self._ask_for_turn()
+                await self._give_way(mine)
             else:
                 self._credit("", revision)
                 return Committed(revision + desired.lift, desired, change)
+
+    async def _ask_for_turn(self) -> int:
+        """Ask all other writers to wait. Return the revision of that request."""
+        headers = jetstream.put_headers(jetstream.DELETION)
+        return await self._send(TURN, b"", headers, {TURN: None}, _Way())
+
+    async def _give_way(self, mine: int = 0) -> None:
+        """Wait for the end of another writer's turn, but not for the next one's."""
+        turn = self._view.turn
+        while turn not in (0, mine) and self._view.turn == turn:  # noqa: ASYNC110
+            await asyncio.sleep(UNDER_WAY)
 
     def _check_whole(self, desired: Desired, change: StateChange) -> bool:
         """Check a change. Return whether any other write could make it wrong.

@@ -30,6 +30,10 @@ MOST: Final = 0.5
 """Seconds after which they come into force though more of them are on their way."""
 LIFT: Final = 1_000_000
 """After a restore, generations go on from a multiple of this, so gateways find the same one."""
+TURN: Final = "turn"
+"""A writer deletes this key to have all others wait for its batch, at most `TURN_SECONDS`. A batch
+that needs the bucket unchanged would never get through a stream of quicker writes."""
+TURN_SECONDS: Final = 2.0
 
 SLICE, PAUSE = 256, 0.001
 """Records that are looked at in one go, and seconds for others between two of these."""
@@ -63,6 +67,7 @@ class StateCache:
         self._bucket, self._revision = "", 0
         self._told = 0
         self._partial = False
+        self._turn, self._turn_ends = 0, 0.0
         self._since = 0.0
         self._settling = memory.Settling()
         self._flushing: asyncio.TimerHandle | None = None
@@ -98,6 +103,11 @@ class StateCache:
     def replaced(self) -> bool:
         """Whether another bucket is being read, so that the state is uncertain."""
         return self._sweep is not None and self._sweep.replace
+
+    @property
+    def turn(self) -> int:
+        """The revision of the `TURN` for whose batch all others wait, or 0."""
+        return self._turn if time.monotonic() < self._turn_ends else 0
 
     def at(self, key: str) -> Stored | Skipped | None:
         """Return the record under a key, or None."""
@@ -144,6 +154,10 @@ class StateCache:
             # The bucket has dropped a write for later ones, and only they complete its change.
             self._partial |= entry.revision > self._told + 1
             self._told = entry.revision
+            if entry.commit:
+                self._turn = 0
+            elif entry.key == TURN and not self.turn:
+                self._turn, self._turn_ends = entry.revision, time.monotonic() + TURN_SECONDS
         gone = entry.value is None and self._draft.stored(entry.key) is None
         if not self._draft.take(entry, self._sweep, swept=swept):
             return

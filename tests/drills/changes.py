@@ -40,6 +40,7 @@ class Halves:
     def __init__(self) -> None:
         self.written: dict[int, list[str]] = {0: APPS}
         self.answers: dict[int, int] = {}
+        self.outages: Counter[str] = Counter()
         self.looks: list[Looks] = []
         self.ended = threading.Event()
         self._numbers = count(1)
@@ -53,7 +54,10 @@ class Halves:
                 "apps": {f"mark-{number}": mark},
                 "rules": dict.fromkeys(apps, saying(number)),
             }
-            self.answers[number] = gateway.internal("/api/v3/changes", "POST", change)[0]
+            self.answers[number], text = gateway.internal("/api/v3/changes", "POST", change)
+            if self.answers[number] == 503:
+                self.outages[json.loads(text)["error"]["message"]] += 1
+                time.sleep(1)  # its Retry-After
 
     def look(self, gateway: Gateway) -> None:
         looks: Looks = []
@@ -110,6 +114,8 @@ def halves(gateways: list[Gateway], bus: NatsCluster, share: float) -> tuple[str
     for one in work:
         one.result()
     agreed(gateways)
+    for why, times in run.outages.most_common():
+        print(f"{times} times 503: {why}")
     stored = run.stored(gateways[-1])
     wrong = sum(
         (n in stored) != (status == 200) for n, status in run.answers.items() if status != 503

@@ -27,9 +27,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def both(folder: Path) -> Iterator[list[Gateway]]:
-    with sharing(
-        folder, {"processes": {"workers": 2}}, {"processes": {"unready_wait": 0}}
-    ) as gateways:
+    with sharing(folder, {"processes": {"workers": 2}}, {}) as gateways:
         yield gateways
 
 
@@ -69,7 +67,7 @@ def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
 
 
 def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
-    """16.2: every fault is told with its file, and the good records are not stored."""
+    """16.2: each fault is told with its file; good records are not stored (Traefik 10135)."""
     Path("a.json").write_text(json.dumps({"apps": {f"a{n}": {"limit": 0} for n in range(30)}}))
     Path("b.toml").write_text('delete = ["zones/x"]\n[apps.fine]\n[rules.nobody]\n')
     code, text = run("apply .")
@@ -99,7 +97,7 @@ def test_nothing_cascades(both: list[Gateway]) -> None:
 
 
 def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
-    """16.4: after a plain write with `wait`, no process serves the old."""
+    """16.4: after a plain write with `wait`, no process serves the old (Traefik 9670)."""
     apply(both[0], apps={"acked": {}}, rules={"acked": saying(0)})
     for number in range(1, 11):
         written = call(both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", saying(number))
@@ -138,8 +136,9 @@ def test_a_rollback_brings_back_the_version(both: list[Gateway]) -> None:
     assert roll_back(both[1], change, 409)["records"] == ["apps/undone"]
     assert roll_back(both[1], change, force=True)["generation"] > change["generation"]
     assert {one["version"] for one in reported(both[1]).values()} == {version}
-    roll_back(both[1], call(both[0], "DELETE", "/api/v3/apps/undone/rules?wait=60"))
-    assert said(both[0], "undone") == "old"
+    for path in ("undone/rules", "undone"):
+        roll_back(both[1], call(both[0], "DELETE", f"/api/v3/apps/{path}?wait=60"))
+        assert said(both[0], "undone") == "old"
     roll_back(both[1], {"generation": change["generation"] - 1}, 404)
 
 

@@ -56,6 +56,24 @@ async def test_the_largest_change(gateways: Gateways) -> None:
     assert (first.generation, again.generation, again.change) == (1000, 1000, {})
 
 
+async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
+    """16.2: new apps need the bucket unchanged for longer than the others pause."""
+    one, other = (await gateways.add()).store, (await gateways.add()).store
+    change, plans = limited(500, 1), []
+
+    def plan(desired: Desired) -> StateChange:
+        plans.append(desired.revision)
+        return change
+
+    async def stream(app_id: str) -> None:
+        while not committing.done():
+            await other.write(register(app_id=app_id, limit=other.desired.revision + 1))
+
+    committing = asyncio.create_task(one.commit(plan))
+    await asyncio.gather(committing, *map(stream, "abcd"))
+    assert len(plans) <= 8
+
+
 async def test_names_move_within_a_change(gateways: Gateways) -> None:
     """16.2, 3.3: two apps swap their labels; they cannot both have one."""
     store = (await gateways.add()).store
