@@ -30,6 +30,7 @@ from smartgw.listeners import Listeners, acquire, refuse_clients
 from smartgw.listeners import ListeningSocket as Bound
 from smartgw.nameserver import Nameserver
 from smartgw.peers.follow import DirectoryFollower
+from smartgw.probes.service import Probes
 from smartgw.problems.changes import ChangeLog
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.judge import judge as judge_problems
@@ -45,6 +46,7 @@ from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
 from smartgw.readiness import Phase, Readiness, judge
+from smartgw.rollouts.service import Rollouts
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
@@ -108,6 +110,8 @@ class SmartGateway:
         self._domains: DomainWatcher | None = None
         self._certificates: OrderedCertificates | None = None
         self._trust: Trust | None = None
+        self.rollouts: Rollouts | None = None
+        self.probes: Probes | None = None
         self.directory: DirectoryFollower | None = None
         self._bus: Bus | None = None
         self._discovery: Discovery | None = None
@@ -236,6 +240,7 @@ class SmartGateway:
             report if settings.state.bucket else None,
             self._changes,
         )
+        self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
         self._bus = make_bus(settings, "discovery", self._local_plane.write_out, self._bus_state)
         self._discovery = self._hosts.discovery = Discovery(
             self._bus, self._pool, self._trust, self._local_plane.pools, self._hosts.announced
@@ -243,6 +248,7 @@ class SmartGateway:
         known = await self._state.load(self._local_plane.pools.dialler.hosts)
         if self._shared is not None:
             self._shared.store.checks.append(self._watch.check_readable)
+            self.rollouts = Rollouts(self, self._data_plane, self._shared.store, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.
             self.acceptance.start(await self._shared.load())
         await self._discovery.start(known)
@@ -261,8 +267,9 @@ class SmartGateway:
     async def stop(self) -> None:
         """Close everything, even after a failed start. Drain first, or requests are lost."""
         await self.leaving.stop()
-        await self.tunnels.stop()
-        await self.acceptance.stop()
+        for reporting in (self.tunnels, self.probes, self.rollouts, self.acceptance):
+            if reporting is not None:
+                await reporting.stop()
         for timer in (self._settling, self._refusing):
             if timer is not None:
                 timer.cancel()
@@ -600,7 +607,7 @@ class SmartGateway:
         """Return the metrics of the gateway (contract 11.3)."""
         yield from families(self.figures())
         yield from lag_families(self._discovery, time.monotonic())
-        for part in (self.directory, self._shared, self._dns, self.certificates):
+        for part in (self.directory, self._shared, self._dns, self.certificates, self.rollouts):
             if part is not None:
                 yield from part.families()
 
@@ -647,6 +654,8 @@ class SmartGateway:
         """See `smartgw.changes.acceptance.Accepting`."""
         await self._data_plane.in_force()
         await self.dns.zones.in_force()
+        if self.rollouts is not None:
+            await self.rollouts.in_force()
         if self._shared is not None:
             await self._shared.on_disk()
 
@@ -661,8 +670,9 @@ class SmartGateway:
         self.dns.follow(desired, difference.zones)
         if (difference.domains or self._domains is not None) and self.domains is not None:
             self.domains.follow(desired, difference)
-        if self._certificates is not None:
-            self._certificates.follow(desired, difference)
+        for part in (self._certificates, self.rollouts, self.probes):
+            if part is not None:
+                part.follow(desired, difference)
 
     def _update(self, host: HostRecord) -> HostUpdate:
         return host_update(host, self._hosts.drained, self._own.pools.dialler.hosts)
@@ -735,6 +745,8 @@ class SmartGateway:
     def _certify(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
         for plane in self._planes:
             plane.certify(records, changes)
+        if self.probes is not None:
+            self.probes.ordered(changes)
 
     def _bus_state(self, connected: bool) -> None:
         if self._listened:

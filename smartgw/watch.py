@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_readable
@@ -139,6 +139,8 @@ class ProblemWatch:
 
     Attributes:
         on_report: each is called with every report, also with those of this gateway.
+        on_traffic: each is called with the requests of every second.
+        reporters: each returns some more members of this gateway's report.
     """
 
     def __init__(
@@ -169,6 +171,8 @@ class ProblemWatch:
         self._figures = gateway.figures()
         self._book = ReportBook()
         self.on_report: list[Callable[[GatewayReport], None]] = []
+        self.on_traffic: list[Callable[[TrafficCounts], None]] = []
+        self.reporters: list[Callable[[], Mapping[str, Any]]] = []
         self._awaited: list[int] = []
         self._news = asyncio.Event()
         gateway.acceptance.on_report = self.report_now
@@ -272,6 +276,11 @@ class ProblemWatch:
         """The clusters of which no gateway answers, and why, by gateway URL."""
         return self._reach.unreachable
 
+    @property
+    def connected(self) -> bool:
+        """Whether reports can be heard."""
+        return self._bus is not None and self._bus.connected
+
     def siblings(self) -> Sequence[GatewayReport]:
         """Return the last reports of the cluster's other gateways that need tunnels."""
         return list(self._book.dialled(self._cluster, time.monotonic()))
@@ -310,6 +319,8 @@ class ProblemWatch:
         self._gateway.acceptance.look(sum(one.restarts.count for one in self._figures.workers))
         now, wall = time.monotonic(), time.time()
         traffic = self._gateway.take_traffic()
+        for listener in self.on_traffic:
+            listener(traffic)
         self.requests.add(traffic.wrong)
         classes = self._figures.counters.requests
         self.traffic.add(traffic, now, (sum(classes), classes[5]))
@@ -498,6 +509,7 @@ class ProblemWatch:
             reads=FORMS,
             state=self._gateway.acceptance.report,
             awaits=max(self._awaited, default=0),
+            **{name: value for more in self.reporters for name, value in more().items()},
         )
 
     def _on_bus(self, connected: bool) -> None:

@@ -20,6 +20,8 @@ from smartgw.api.changes import ChangesApi
 from smartgw.api.changes.apply import ApplyApi
 from smartgw.api.changes.deletions import Deletions
 from smartgw.api.changes.gateways import GatewaysApi
+from smartgw.api.changes.probes import ProbesApi
+from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.changes.waits import Waits
 from smartgw.api.control import Control
 from smartgw.api.domains import Domains
@@ -120,6 +122,8 @@ class Api:
             *ChangesApi(gateway).bounds,
             *ApplyApi(gateway, audit, deletions).bounds,
             *self._gateways.bounds,
+            *RolloutsApi(gateway, audit).bounds,
+            *ProbesApi(gateway).bounds,
             *Explain(gateway, domains.explain).bounds,
             *UsageApi(lambda: gateway.watch.usage).bounds,
         )

@@ -11,9 +11,11 @@ from smartgw.config.limits import RatesConfig
 from smartgw.config.load import Settings
 from smartgw.nameserver import Nameserver
 from smartgw.peers.follow import DirectoryFollower
+from smartgw.probes.service import Probes
 from smartgw.processes.drain import DrainController
 from smartgw.proxy.explain import Question
 from smartgw.readiness import Readiness
+from smartgw.rollouts.service import Rollouts
 from smartgw.routing.reserved import Reserved
 from smartgw.state.durable import DurableState
 from smartgw.telemetry.metrics import Family
@@ -44,6 +46,14 @@ class GatewayView(Protocol):
         """Update the figures of all processes for `status` and `metrics`."""
 
     def readiness(self) -> Readiness: ...
+
+    @property
+    def rollouts(self) -> Rollouts | None:
+        """None without a shared state."""
+
+    @property
+    def probes(self) -> Probes | None:
+        """None before the start."""
 
     @property
     def watch(self) -> "ProblemWatch":

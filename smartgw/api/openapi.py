@@ -50,9 +50,14 @@ _PARAMETERS: Final[Mapping[str, dict[str, Any]]] = {
         "example": "shop",
     },
     "hostname": {
-        "description": "The first hostname of a certificate.",
+        "description": "A hostname. A certificate is named by its first one.",
         "schema": {"type": "string", "minLength": 1, "maxLength": 255},
         "example": "smart-app.example",
+    },
+    "rollout_id": {
+        "description": "The rollout's id.",
+        "schema": {"type": "string", "minLength": 1, "maxLength": 22},
+        "example": "r-12",
     },
     "host_id": {
         "description": "The host's id.",

@@ -156,6 +156,19 @@ def claimed(token: str) -> Claimed | Refusal:
     return Claimed(issuer, kid or None, algorithm)
 
 
+def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None:
+    """Return the `Consumer.text` that a token claims, or None. Nothing is verified.
+
+    `has_sessions` tells for each known issuer whether its tokens may be those of sessions.
+    """
+    found = claimed(token)
+    if isinstance(found, Refusal) or found.issuer not in has_sessions:
+        return None
+    claims = parse_object(decode64(token.split(".")[1]))
+    name = (has_sessions[found.issuer] and claims.get("sid")) or claims.get("sub")
+    return f"{found.issuer} {name}"
+
+
 def judge(
     token: str | Refusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
 ) -> Caller | Refusal:

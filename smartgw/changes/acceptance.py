@@ -120,6 +120,10 @@ class Acceptance:
         self._keep()
         return allowed
 
+    def has_crashed(self, generation: int) -> bool:
+        """See `Refusals.has_crashed`."""
+        return self._refusals.has_crashed(generation)
+
     def retry(self) -> None:
         """Try all refused changes again, also those that have crashed."""
         if self._refusals.refused and self.report is not None:

@@ -127,10 +127,14 @@ class Refusals:
 
     def try_out(self, generation: int, now: float) -> bool:
         """Put a generation on trial that lies beside the records. False: it has crashed."""
-        if any(generation in one.generations for one in self.refused):
+        if self.has_crashed(generation):
             return False
         self._try(JudgedChange((generation,), generation, {}), now)
         return True
+
+    def has_crashed(self, generation: int) -> bool:
+        """Return whether a generation of `try_out` is refused."""
+        return any(generation in one.generations for one in self.refused)
 
     def _begin(self, app_ids: Iterable[str], now: float) -> None:
         """Judge the first state. `refused` has what the process before has left."""

@@ -34,6 +34,8 @@ COMMANDS = {
     "diff": "",
     "changes": "",
     "rollback": "",
+    "rollout": "",
+    "probe": "",
     "gateways": "",
     "models": "",
     "hosts": "",

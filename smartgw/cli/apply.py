@@ -2,6 +2,7 @@
 
 import argparse
 
+from smartgw.cli import rollout
 from smartgw.cli.change_files import FILES, NOTE, ChangeFiles, described
 from smartgw.cli.endpoint import GATEWAY, WHERE
 from smartgw.cli.waiting import WAIT, conclude, patient
@@ -24,11 +25,15 @@ a file:
 examples:
   smartgw apply shop.toml
   smartgw apply platform/ --note "ticket 4711" --wait
+  smartgw apply shop.toml --rollout canary
 """
 
-ARGUMENTS = (FILES, NOTE, *WAIT, *GATEWAY)
+ARGUMENTS = (FILES, NOTE, *WAIT, *rollout.OPTIONS, *GATEWAY)
 
 
 def run(args: argparse.Namespace) -> int:
-    applied = ChangeFiles(args.files).send(*patient(args), note=args.note)
+    files = ChangeFiles(args.files)
+    applied = files.send(*patient(args), note=args.note, **rollout.asked(args, files.rollout))
+    if "rollout" in applied:
+        return rollout.begin(args, applied, described(applied))
     return conclude(args, applied, described(applied))

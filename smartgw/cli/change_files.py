@@ -45,6 +45,11 @@ class ChangeFiles:
         if faults:
             raise CommandError("\n".join(faults))
 
+    @property
+    def rollout(self) -> object:
+        """The member `rollout` of the files, or None."""
+        return self._document.get("rollout")
+
     def send(self, gateways: Sequence[ApiEndpoint], query: str = "", **more: object) -> Any:
         """Send the change with those of `more` that are set. Raises CommandError."""
         document = self._document | {name: value for name, value in more.items() if value}
@@ -117,7 +122,7 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
         yield f"nothing to change: {plural(applied['unchanged'], 'records')} as wanted"
     elif dry_run:
         yield f"{plural(len(changed), 'records')} would change{same}"
-    else:
+    elif "rollout" not in applied:
         yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{same}"
 
 

@@ -2,7 +2,7 @@
 
 import argparse
 
-from smartgw.cli import CommandError
+from smartgw.cli import CommandError, rollout
 from smartgw.cli.change_files import NOTE, described
 from smartgw.cli.endpoint import GATEWAY, WHERE, ask_any, done
 from smartgw.cli.parser import argument
@@ -25,6 +25,7 @@ ARGUMENTS = (
     argument("--dry-run", action="store_true", help="only show what would change"),
     NOTE,
     *WAIT,
+    *rollout.OPTIONS,
     *GATEWAY,
 )
 
@@ -36,6 +37,7 @@ def run(args: argparse.Namespace) -> int:
         "force": args.force,
         "dry_run": args.dry_run,
         "note": args.note or "",
+        **rollout.asked(args),
     }
     answer = ask_any(gateways, "POST", f"/api/v3/rollbacks{query}", body)[1]
     if answer.detail("reason") == "changed_since":
@@ -43,4 +45,6 @@ def run(args: argparse.Namespace) -> int:
     if answer.detail("reason") == "unknown_change":
         raise CommandError(f"{answer.error}; smartgw changes lists them")
     applied = done(answer)
+    if "rollout" in applied:
+        return rollout.begin(args, applied, described(applied))
     return conclude(args, applied, described(applied))

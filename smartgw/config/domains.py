@@ -39,3 +39,8 @@ class DomainsConfig(Section):
         "have them checked. Only services have a domain served. Each call costs one of the "
         "session's `rates.queries`.",
     )
+    probe: bool = Field(
+        default=True,
+        description="Whether the gateway looks from outside at each hostname that is new or has a "
+        "new certificate. `smartgw probe` lists the results.",
+    )

@@ -19,6 +19,7 @@ from smartgw.config.peers import PeersConfig
 from smartgw.config.plugins import PluginsConfig
 from smartgw.config.processes import LogConfig, ProcessesConfig
 from smartgw.config.proxies import FROM_PROXIES
+from smartgw.config.rollouts import RolloutsConfig
 from smartgw.config.state import IdentityConfig, StateConfig, TrustConfig
 from smartgw.config.traces import TracesConfig
 from smartgw.config.tunnels import TunnelsConfig
@@ -620,6 +621,7 @@ class Settings(Section):
         validate_default=True,
         description="What seals secrets in the shared state.",
     )
+    rollouts: RolloutsConfig = Field(default=RolloutsConfig(), description="Review of changes.")
     access: AccessConfig = Field(
         default=AccessConfig(), description="Apps that are not for everybody."
     )

@@ -17,6 +17,8 @@ OTHER: Final = "(other)"
 own."""
 CallKey = tuple[str, str, int, bool]
 """App id, caller, status, and whether the gateway refused the request for the caller's sake."""
+SideKey = tuple[str, int, bool]
+"""Id and step of a rollout, and whether a request had its new rules."""
 
 
 # Without slots, which the compiler gives its classes anyhow and cannot have made for it.
@@ -71,6 +73,7 @@ class TrafficCounts:
         calls: requests, units, and tokens of input, cached input and output, by `CallKey`. Only of
             apps whose records speak of callers or costs.
         wrong: the last requests that went wrong. `add` leaves them out.
+        sides: the requests for apps in rollouts, and those that went wrong, by `SideKey`.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -80,6 +83,7 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
+    sides: dict[SideKey, list[int]] = field(default_factory=dict)
 
     def count(
         self, app_id: str, host_id: str, status: int, duration: float, *, answered: bool = True
@@ -119,6 +123,12 @@ class TrafficCounts:
         for place, number in enumerate(numbers):
             known[place] += number
 
+    def side(self, key: SideKey, requests: int, wrong: int) -> None:
+        """Add numbers of `sides`."""
+        known = self.sides.setdefault(key, [0, 0])
+        known[0] += requests
+        known[1] += wrong
+
     def forward(self, cluster: str, count: int = 1) -> None:
         """Count requests that another cluster answered."""
         self.forwards[cluster] = self.forwards.get(cluster, 0) + count
@@ -128,6 +138,8 @@ class TrafficCounts:
         added = TrafficCounts()
         for call, numbers in other.calls.items():
             self.call(call, numbers)
+        for side, numbers in other.sides.items():
+            self.side(side, numbers[0], numbers[1])
         for cluster, forwarded in other.forwards.items():
             self.forward(cluster, forwarded)
         for key, counts in other.hosts.items():

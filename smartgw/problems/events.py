@@ -20,6 +20,7 @@ class EventKind(StrEnum):
     GATEWAY = "gateway"
     HOST = "host"
     PROBLEM = "problem"
+    ROLLOUT = "rollout"
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,6 +142,23 @@ class DnsReport(Reported):
     vault_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
 
 
+class ReportedRollout(Reported):
+    """The answer of a gateway to one step of a rollout (16.13).
+
+    Attributes:
+        refusal: why it keeps the old rules. Empty: the step is in force in all its processes.
+        new, old: the requests of this step under either rules, and those that went wrong.
+        before: the same for the ten minutes before the rollout.
+    """
+
+    id: Name
+    step: Count
+    refusal: Name = ""
+    new: tuple[Count, Count] = (0, 0)
+    old: tuple[Count, Count] = (0, 0)
+    before: tuple[Count, Count] = (0, 0)
+
+
 class GatewayReport(Reported):
     """The report of one gateway.
 
@@ -157,6 +174,9 @@ class GatewayReport(Reported):
             kind of record. None: its version does not tell.
         state: None until it has a state in force, and from such a version.
         awaits: the generation for whose answers it waits, or 0.
+        leads: it has the lease of rollouts.
+        drained: it takes no requests, so it counts in no rollout.
+        nonce: that of its last probe (16.18).
     """
 
     gateway: Name
@@ -175,6 +195,10 @@ class GatewayReport(Reported):
     reads: Mapping[Name, int] | None = None
     state: StateReport | None = None
     awaits: Count = 0
+    rollouts: tuple[ReportedRollout, ...] = ()
+    leads: bool = False
+    drained: bool = False
+    nonce: Name = ""
 
     @property
     def name(self) -> str:

@@ -7,10 +7,10 @@ slices, so that requests do not wait for it.
 
 import heapq
 from array import array
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from smartgw.errors import Reason
+from smartgw.errors import ANSWERS, Reason
 from smartgw.problems.counts import HostCounts, TrafficCounts, quantile_ms
 
 STEPS: Final = 90
@@ -67,6 +67,11 @@ class RecentRows:
             [round(value, 1) for value in row[first + n :: self._width]] for n in range(self._width)
         ]
 
+    def sums(self, column: int, steps: int) -> Iterator[tuple[RowKey, int]]:
+        """Yield for each row the sum of a column over the last steps."""
+        for key, row in self._rows.items():
+            yield key, int(sum(row[column - steps * self._width :: self._width]))
+
     def names(self, app_id: str) -> list[str]:
         """Return the hosts or reasons of an app."""
         return sorted(name for app, name in self._rows if app == app_id and name is not None)
@@ -121,6 +126,23 @@ class TrafficHistory:
     def of(self, app_id: str, host_id: str | None = None) -> dict[str, Any]:
         """Return the steps of an app, or those at one of its hosts, the oldest first."""
         return _shown(self._apps, self._errors, (app_id, host_id))
+
+    def wrong(
+        self, apps: Collection[str] | None, steps: int, also: Collection[Reason]
+    ) -> tuple[int, int]:
+        """Return the requests of the last steps, and how many ended with 5xx or one of `also`.
+
+        `apps` None stands for all apps.
+        """
+
+        def of(rows: RecentRows, column: int) -> Iterator[tuple[str | None, int]]:
+            sums = rows.sums(column, steps)
+            return ((name, count) for (app, name), count in sums if apps is None or app in apps)
+
+        ours = {*also, *(reason for reason, answer in ANSWERS.items() if answer.status >= 500)}
+        requests = sum(count for host, count in of(self._apps, 0) if host is None)
+        failed = sum(count for host, count in of(self._apps, 1) if host is not None)
+        return requests, failed + sum(count for why, count in of(self._errors, 0) if why in ours)
 
     def of_gateway(self) -> dict[str, Any]:
         """Return the steps of the gateway, the oldest first."""

@@ -8,6 +8,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,8 @@ from smartgw.executor import BackgroundExecutor
 from smartgw.listeners import EDGE, HTTP, HTTPS, LINKS, TRUSTED, ListeningSocket
 from smartgw.peers import certificate
 from smartgw.peers.whereabouts import GatewayResolver
+from smartgw.probes.core.answer import answer_probe
+from smartgw.probes.core.nonce import ProbedGateway
 from smartgw.problems.problem import PartFault
 from smartgw.processes.drain import DrainStep
 from smartgw.proxy.access_log import AccessLog
@@ -36,6 +39,7 @@ from smartgw.routing.table import (
     PlatformUpdate,
     RoutingTable,
 )
+from smartgw.routing.trial import Trial
 from smartgw.routing.tunnels import TUNNEL, TunnelPlace
 from smartgw.rules.document import OtherUrls
 from smartgw.rules.table import RouteTable
@@ -53,6 +57,7 @@ from smartgw_hosts.http.heads import Bounds
 
 if TYPE_CHECKING:
     from smartgw.processes.https import Https
+    from smartgw.processes.sides import TrialTable
     from smartgw.processes.tunnels import TunnelControl, Tunnels
     from smartgw.proxy.app_tokens import IssuerSource
     from smartgw.proxy.tracer import Tracer
@@ -143,6 +148,7 @@ class LocalDataPlane:
         self._announced = settings.apps == "announced"
         self._settled = not settings.state.bucket
         self._desired = Desired()
+        self._trials: dict[str, TrialTable] = {}
         self._due: dict[str, None] = {}
         self._settling = memory.Settling()
         self._registering: asyncio.TimerHandle | asyncio.Task[None] | None = None
@@ -243,6 +249,14 @@ class LocalDataPlane:
     def brought(self) -> "Sequence[Certificate]":
         """The operator's certificates."""
         return () if self._https is None else self._https.brought
+
+    def fingerprint(self, hostname: str) -> str | None:
+        """See `Https.fingerprint`."""
+        return None if self._https is None else self._https.fingerprint(hostname)
+
+    def answer_probes(self, gateway: ProbedGateway) -> None:
+        """Set which probes are answered, and with what (16.18)."""
+        self._proxy.answer_probe = partial(answer_probe, gateway)
 
     def faults(self) -> "Iterable[PartFault]":
         """Return what is wrong now."""
@@ -345,6 +359,24 @@ class LocalDataPlane:
         for app_id in gone:
             self._watch_urls(app_id, None)
         self._settling.note(len(updates) + len(gone))
+
+    async def follow_trials(self, trials: Sequence[Trial]) -> None:
+        """Give the new rules of rollouts to their shares of callers. One call at a time."""
+        # Late, for most gateways never see a rollout.
+        from smartgw.processes.sides import SideChooser, TrialTable
+
+        before, table, filters = self._trials, self._table, self._proxy.filters
+        made = [
+            await self._aside.run(TrialTable, trial, table, before.get(trial.rollout_id))
+            for trial in trials
+        ]
+        self._trials = {one.trial.rollout_id: one for one in made}
+        chooser = SideChooser(made, table, filters, self.log.count_side)
+        filters.side_of = chooser.choose if made else None
+        for rollout_id, one in (before | self._trials).items():
+            for app_id, app in one.apps.items():
+                rules = app.policy.rules if rollout_id in self._trials else None
+                self._watch_urls(f"{app_id}\0{rollout_id}", rules)
 
     def follow_keys(self, desired: Desired, key_ids: Iterable[str]) -> None:
         """Apply changed and removed API keys."""

@@ -5,6 +5,7 @@ It is imported only with `listen.https`, because the libraries take 7 MiB.
 
 import asyncio
 import logging
+import ssl
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 from smartgw.config.certificate_files import POLL_SECONDS, FollowedCertificates
 from smartgw.config.certs import CertificateFiles
 from smartgw.config.load import Settings
+from smartgw.probes.core.findings import fingerprint
 from smartgw.problems.problem import PartFault
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.proxy import Proxy
@@ -98,6 +100,16 @@ class Https:
     def brought(self) -> Sequence[Certificate]:
         """The operator's certificates."""
         return self._brought
+
+    def fingerprint(self, hostname: str) -> str | None:
+        """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""
+        found = self._certificates.valid(hostname)
+        if found is not None and found.wake is not None:
+            found = found.wake()
+        if found is None:
+            return None
+        first, end, _ = found.chain.decode().partition("-----END CERTIFICATE-----")
+        return fingerprint(ssl.PEM_cert_to_DER_cert(first + end))
 
     def _use(self) -> None:
         before, self._brought = self._brought, self._followed.current

@@ -110,6 +110,10 @@ class Worker:
             case "keys":
                 data_plane.take_keys(message["changes"])
                 await asyncio.sleep(0)
+            case "trials":
+                await data_plane.follow_trials(message["trials"])
+            case "probes":
+                data_plane.answer_probes(message["gateway"])
             case "access":
                 data_plane.doubt_access(message["stale"])
             case "publish":

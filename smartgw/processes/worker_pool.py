@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from smartgw.config.load import Settings
 from smartgw.listeners import ListeningSocket
+from smartgw.probes.core.nonce import ProbedGateway
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw.processes.data_plane import POLL_SECONDS, Endpoints
@@ -21,6 +22,7 @@ from smartgw.processes.worker_slot import WorkerConfig, WorkerSlot
 from smartgw.proxy.explain import Question
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.table import HostUpdate
+from smartgw.routing.trial import Trial
 from smartgw.routing.tunnels import TunnelPlace
 from smartgw.state.desired import Desired
 from smartgw.telemetry.counters import Counters, add
@@ -107,11 +109,23 @@ class WorkerPool:
         for slot in self.slots:
             slot.changed("registered", apps)
 
+    async def follow_trials(self, trials: Sequence[Trial]) -> None:
+        """Send the rollouts that are under way."""
+        self._setup.trials = trials
+        for slot in self.slots:
+            slot.changed("trials")
+
     def follow_keys(self, desired: Desired, key_ids: Collection[str]) -> None:
         """Send changed and removed API keys."""
         self._setup.desired = desired
         for slot in self.slots:
             slot.changed("keys", key_ids)
+
+    def answer_probes(self, gateway: ProbedGateway) -> None:
+        """See `LocalDataPlane.answer_probes`."""
+        self._setup.probed = gateway
+        for slot in self.slots:
+            slot.changed("probes")
 
     def doubt_access(self, stale: bool) -> None:
         """See `LocalDataPlane.doubt_access`."""

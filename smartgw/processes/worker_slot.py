@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from smartgw import memory
 from smartgw.config.load import Settings
 from smartgw.listeners import ListeningSocket
+from smartgw.probes.core.nonce import ProbedGateway
 from smartgw.problems.counts import TrafficCounts
 from smartgw.processes.channel import Channel
 from smartgw.processes.data_plane import Endpoints
@@ -32,6 +33,7 @@ from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.proxy.explain import Question
 from smartgw.routing.clusters import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
+from smartgw.routing.trial import Trial
 from smartgw.routing.tunnels import AskedOpening, TunnelPlace
 from smartgw.state.desired import Desired
 from smartgw.telemetry.counters import Counters, add, exported
@@ -44,7 +46,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-UpdateKind = Literal["hosts", "registered", "certificates", "apps", "clusters", "keys", "confirm"]
+UpdateKind = Literal[
+    "hosts", "registered", "certificates", "apps", "clusters", "keys", "trials", "probes", "confirm"
+]
 FIRST_SECONDS = 0.25
 MOST_SECONDS = 10.0
 CALM_SECONDS = 10.0
@@ -147,6 +151,8 @@ class WorkerConfig:
         self.places: Sequence[TunnelPlace] = ()
         self.hosts: dict[str, HostUpdate] = {}
         self.desired: Desired | None = None
+        self.probed: ProbedGateway | None = None
+        self.trials: Sequence[Trial] = ()
         self.records: Path | None = None
         self.orders: dict[str, PendingOrder] = {}
         self.apps: frozenset[str] = frozenset()
@@ -399,6 +405,7 @@ class WorkerSlot:
         self._due = {
             "certificates": dict.fromkeys(setup.orders),
             "clusters": {},
+            "probes": {},
             "hosts": dict.fromkeys(setup.hosts),
             "apps": {},
         }
@@ -406,6 +413,8 @@ class WorkerSlot:
             whole = setup.desired.whole()
             self._due["registered"] = dict.fromkeys(whole.apps)
             self._due["keys"] = dict.fromkeys(whole.keys)
+        if setup.trials:
+            self._due["trials"] = {}
         self._told = frozenset()
         await self._tell(channel)
         channel.send({"type": "accept" if self._setup.accepting else "started"})
@@ -437,6 +446,10 @@ class WorkerSlot:
             if "registered" in due and desired is not None:
                 await _send_all(channel, registered_messages(due["registered"], desired))
                 self.registered_told = "registered" not in self._due
+            if "probes" in due and setup.probed is not None:
+                channel.send({"type": "probes", "gateway": setup.probed})
+            if "trials" in due:
+                await _send_all(channel, [{"type": "trials", "trials": setup.trials}])
             if "apps" in due:
                 apps, complete = setup.apps, setup.complete
                 await _send_all(channel, apps_messages(apps, self._told, complete))

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from smartgw.problems.counts import TrafficCounts
+from smartgw.problems.counts import SideKey, TrafficCounts
 from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, wrong_request
 
 FLUSH_INTERVAL = 0.1
@@ -209,6 +209,10 @@ class AccessLog:
         if self._writer is not None:
             self._writer.finish()
             await asyncio.to_thread(self._writer.join, timeout)
+
+    def count_side(self, key: SideKey, wrong: bool) -> None:
+        """Count a request for an app that is in a rollout."""
+        self._traffic.side(key, 1, int(wrong))
 
     def take_traffic(self) -> TrafficCounts:
         """Return the counts since the last call."""

@@ -143,6 +143,23 @@ class Authenticator:
             self._fields[lines] = found
         return found
 
+    def presume(self, request: RequestHead) -> str | None:
+        """Return the id of the consumer that a request claims to come from, or None.
+
+        Nothing is verified. It chooses the side of a rollout, which comes before the route that
+        may ask for a consumer. Who may call is the same on both sides.
+        """
+        found = self._shown(request)
+        credential = (found.credential or found.cookie or b"").decode("latin-1")
+        if credential.startswith(PREFIX):
+            key_id = id_in(credential)
+            return key_id if key_id in self._keys else None
+        if not credential or self._auth is None or not (issuers := _issuers(self._auth)):
+            return None
+        from smartgw.callers.tokens import claimed_consumer
+
+        return claimed_consumer(credential, {one.issuer: "session" in one.roles for one in issuers})
+
     def is_revoked(self, consumer: Consumer | None) -> bool:
         """Return whether a caller's key was revoked since it was judged."""
         if consumer is None or consumer.kind is not ConsumerKind.KEY:

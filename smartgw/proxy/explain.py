@@ -262,9 +262,9 @@ class Explanation:
         if reason is not None:
             return reason
         router = self._proxy.router
-        asked = upstreams.following(routed, vhost, router.snapshot)
+        asked = upstreams.following(routed, vhost, router.table_of(exchange))
         while routed.left and isinstance(asked, VirtualHost) and not self._has_hosts(asked):
-            asked = upstreams.following(routed, vhost, router.snapshot)
+            asked = upstreams.following(routed, vhost, router.table_of(exchange))
         if self._found["route"] is not None:
             self._found["route"]["upstream"] = routed.upstream
             others = [name for name in dict.fromkeys(routed.left) if name != routed.upstream]

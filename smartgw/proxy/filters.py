@@ -24,7 +24,8 @@ from smartgw.proxy.upstreams import OFF
 from smartgw.routing import cors
 from smartgw.routing.hostname import hostname_of
 from smartgw.routing.policy import AppState
-from smartgw.routing.snapshot import VirtualHost
+from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.routing.trial import RolloutSide
 from smartgw.routing.wellknown import is_reserved
 from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.routed import Routed
@@ -53,6 +54,7 @@ class Filters:
         plugins: runs the plugins.
         callers: finds out who calls.
         platform: the plugins for all apps. None: they cannot be read, so no request may pass.
+        side_of: chooses the old or the new rules for a request, None without a rollout.
     """
 
     def __init__(self, settings: "Settings", handler: ExchangeHandler, router: Router) -> None:
@@ -65,6 +67,7 @@ class Filters:
         self.catalogues = Catalogues(settings, router)
         self.calls = CallMeter(settings, handler, self.limits.meter, self.catalogues, router.go_on)
         self.platform: tuple[PluginEntry, ...] | None = ()
+        self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}
         self._by_app: dict[str, int] = {}
         self._pseudonym = settings.cluster.encode()
@@ -152,9 +155,12 @@ class Filters:
 
     def match(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Find the virtual host in the current Snapshot, which the exchange keeps (3.8)."""
-        if exchange.downstream.client_address.edge is not None:
-            return self._match_scope(exchange)
         snapshot, own, mark = self._router.snapshot, self._router.own_vhost, exchange.mark
+        if self.side_of is not None:
+            exchange.side = self.side_of(exchange)
+            snapshot = self._router.table_of(exchange)
+        if exchange.downstream.client_address.edge is not None:
+            return self._match_scope(exchange, snapshot)
         # A filter for TLS has normalised it already.
         hostname = exchange.hostname or exchange.request.authority
         vhost = snapshot.lookup(hostname) if mark is None else None
@@ -185,9 +191,8 @@ class Filters:
                 return _of_no_app(exchange, reason)
         return self._enter(exchange, vhost)
 
-    def _match_scope(self, exchange: Exchange) -> Reason | None:
+    def _match_scope(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
         """Find the virtual host that an edge of the operator's own names (15.16)."""
-        snapshot = self._router.snapshot
         named = snapshot.lookup(exchange.hostname) if self.understand(exchange) else None
         found = edge.scoped(exchange.request, named, snapshot)
         if found is None:
@@ -290,7 +295,8 @@ class Filters:
         """
         vhost = exchange.vhost
         assert vhost is not None
-        rules, plugins = vhost.policy.rules, self.platform
+        rules = vhost.policy.rules
+        plugins = self.platform if exchange.side is None else exchange.side.platform
         if rules is None and plugins == _NONE:
             return None
         if exchange.mark is not None or vhost is self._router.own_vhost:
@@ -315,7 +321,8 @@ class Filters:
 
     def common(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
         """Return the plugins that all requests of the app meet, whatever their route is."""
-        vhost, platform = exchange.vhost, self.platform
+        vhost = exchange.vhost
+        platform = self.platform if exchange.side is None else exchange.side.platform
         if vhost is None or vhost is self._router.own_vhost or exchange.mark is not None:
             return _NONE
         rules = vhost.policy.rules

@@ -5,7 +5,7 @@ return the response. `refuse` sends an error instead. Each exchange ends in `set
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.credentials import SUBPROTOCOLS
 from smartgw.errors import Reason, shed
@@ -36,11 +36,16 @@ if TYPE_CHECKING:
     from smartgw.proxy.access_log import AccessLog
     from smartgw.transport.upstream.pool import Pools
 
+_OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
+"""What a probe would be refused with (16.18). An outdated gateway may not know its hostname."""
+_PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
+
 
 class Proxy(ExchangeHandler):
     """Handles all requests of a process. `log` is None if the access log is off.
 
-    `open_tunnel` answers the hosts that dial this process.
+    `open_tunnel` answers the hosts that dial this process. `answer_probe` returns the body for a
+    probe that a gateway waits for, or None.
     """
 
     def __init__(
@@ -60,6 +65,7 @@ class Proxy(ExchangeHandler):
         self._response_names = headers.response_names()
         self._log = log
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
+        self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
         self._read(settings)
 
@@ -304,8 +310,8 @@ class Proxy(ExchangeHandler):
             if exchange.asked is not None and exchange.asked.policy.sticky is not None:
                 self.router.remember(exchange, head.status, lines)
         if exchange.mark is None:
-            if exchange.routed is not None:
-                lines += upstreams.fields(exchange, exchange.routed, head.status, lines)
+            if exchange.routed is not None or exchange.side is not None:
+                lines += upstreams.fields(exchange, head.status, lines)
             origin = exchange.request.noted.get(headers.ORIGIN)
             cors.complete(vhost.policy, origin, lines, head.marked)
             lines.append(b"X-Request-Id: " + exchange.request_id)
@@ -427,6 +433,13 @@ class Proxy(ExchangeHandler):
 
     def refuse(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         """Answer with an error of the gateway (3.10)."""
+        if reason in _OF_PROBES and self.answer_probe is not None:
+            # Only here, so that no other request pays for it, and strangers are limited.
+            told = self.answer_probe(exchange)
+            if told is not None:
+                lines = [*_PROBE_LINES, b"Content-Length: %d" % len(told)]
+                self._send_own(exchange, 200, lines, told, False)
+                return
         answer = answer_to(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
@@ -506,6 +519,8 @@ class Proxy(ExchangeHandler):
         counters.duration.observe(duration)
         counters.received += exchange.received
         counters.sent += exchange.sent_bytes
+        if exchange.side is not None:
+            exchange.side.count(exchange.status, exchange.reason)
         if exchange.reason is not None:
             counters.own_errors[exchange.reason] += 1
             counters.refused[exchange.status // 100] += 1

@@ -162,7 +162,7 @@ class Router:
         """Ask the next upstream of the route (15.10, 15.12)."""
         vhost = exchange.vhost
         assert vhost is not None
-        found = upstreams.following(routed, vhost, self.snapshot)
+        found = upstreams.following(routed, vhost, self.table_of(exchange))
         if isinstance(found, Reason):
             self._handler.give_up(exchange, found)
         else:
@@ -739,6 +739,10 @@ class Router:
         pools = [(host, self.pools.link(host)) for host in asked.hosts]
         return [host for host, pool in pools if pool not in tried and not pool.is_out()]
 
+    def table_of(self, exchange: Exchange) -> Snapshot:
+        """Return the present routing table for a request, which may be that of a rollout."""
+        return self.snapshot if exchange.side is None else exchange.side.table()
+
     def _present(self, exchange: Exchange) -> VirtualHost | None:
         """Return the present hosts of the upstream, or None if its app is gone.
 
@@ -747,7 +751,7 @@ class Router:
         before = exchange.asked
         if before is None or before is self.own_vhost:
             return before
-        asked = self.snapshot.app(before.app_id)
+        asked = self.table_of(exchange).app(before.app_id)
         if asked is not None:
             exchange.asked = asked if before.upstream is None else asked.part(before.upstream)
             return exchange.asked

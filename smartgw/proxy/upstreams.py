@@ -45,7 +45,7 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         if len(route.to) == 1:
             routed.left = [route.to[0][0]]
         else:
-            caller = _caller(exchange, routed, vhost)
+            caller, routed.caller = known_as(exchange, vhost)
             routed.left = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
             if len(routed.left) > 1:
                 # Other clusters are asked only when none of them has a host where it should be.
@@ -147,27 +147,33 @@ def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> Reque
     return request.again(request.method, target, host, lines)
 
 
-def fields(exchange: Exchange, routed: Routed, status: int, lines: list[bytes]) -> list[bytes]:
-    """Return the response field that keeps a new caller at its upstream, if it needs one.
+def fields(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
+    """Return the response field that keeps a new caller at its upstream or side, if it needs one.
 
     `status` and `lines` are those of the response.
     """
-    if routed.caller is None:
+    cookie = _new_cookie(exchange)
+    if cookie is None:
         return []
     scheme = exchange.downstream.client_address.caller_scheme(exchange.request)
-    return sticky.caller_cookie(routed.caller, status, lines, scheme)
+    return sticky.caller_cookie(cookie, status, lines, scheme)
 
 
-def _caller(exchange: Exchange, routed: Routed, vhost: VirtualHost) -> str:
-    """Return who counts as the caller for the weights of a route (15.12)."""
-    if exchange.consumer is not None:
-        return exchange.consumer.text
+def known_as(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]:
+    """Return who counts as the caller for weights and rollouts (15.12), and its cookie if new."""
     known = vhost.policy.sticky
-    if known is not None:
-        named = sticky.identity_of(known, exchange.request)
+    if known is not None and exchange.consumer is None:
+        named, cookie = sticky.identity_of(known, exchange.request), None
         if named is None and known.by is StickyBy.COOKIE and not known.name:
             # It counts from this request on, which is the first that it is made for.
-            named = routed.caller = secrets.token_urlsafe(12).encode()
+            named = cookie = _new_cookie(exchange) or secrets.token_urlsafe(12).encode()
         if named:
-            return named.decode(errors="surrogateescape")
-    return exchange.caller
+            return named.decode(errors="surrogateescape"), cookie
+    return exchange.caller, None
+
+
+def _new_cookie(exchange: Exchange) -> bytes | None:
+    routed, side = exchange.routed, exchange.side
+    if side is not None and side.cookie is not None:
+        return side.cookie
+    return None if routed is None else routed.caller

@@ -201,6 +201,30 @@ class RoutingTable:
         self.replaced = [part for edit in edits for part in edit.replaced]
         return self._done(draft)
 
+    def variant(self, updates: Collection[AppUpdate], gone: Collection[str]) -> Snapshot:
+        """Return the present Snapshot as it would be with a change. The table stays as it is."""
+        draft = _Draft(self.snapshot)
+        for app_id in (*gone, *(update.app_id for update in updates)):
+            before = self._registered.get(app_id)
+            for label in (app_id.encode(), None if before is None else before.label):
+                if label is not None and draft.labels.get(label) == app_id:
+                    draft.labels.drop(label)
+            for hostname in () if before is None else before.hostnames:
+                draft.hostnames.drop(hostname)
+        for app_id in gone:
+            self._build(draft, app_id, None)
+            free = default_label(app_id) is not None and not self._reserved.has_label(app_id)
+            if free and draft.labels.get(app_id.encode()) is None:
+                # If hosts announce it, it is served like any app that is not registered.
+                draft.labels.put(app_id.encode(), app_id)
+        for update in updates:
+            self._build(draft, update.app_id, update)
+            if update.label is not None and not self._reserved.has_label(update.label.decode()):
+                draft.labels.put(update.label, update.app_id)
+            for hostname in update.hostnames:
+                draft.hostnames.put(hostname, update.app_id)
+        return self._made(draft)
+
     def admit(self) -> Snapshot:
         """Give hostnames to announced apps that are not registered.
 
@@ -322,8 +346,12 @@ class RoutingTable:
         return self._done(now, complete)
 
     def _done(self, draft: _Draft, complete: bool | None = None) -> Snapshot:
+        self.snapshot = self._made(draft, complete)
+        return self.snapshot
+
+    def _made(self, draft: _Draft, complete: bool | None = None) -> Snapshot:
         before = self.snapshot
-        self.snapshot = Snapshot(
+        return Snapshot(
             draft.labels.done(),
             draft.hostnames.done(),
             draft.apps.done(),
@@ -333,7 +361,6 @@ class RoutingTable:
             draft.tenants.done(),
             draft.internal.done(),
         )
-        return self.snapshot
 
     def _label(self, draft: _Draft, label: bytes) -> None:
         """Assign a label to its registered app, else to the app with this default label (3.3)."""
@@ -359,6 +386,9 @@ class RoutingTable:
         if coming is not None and coming is not draft:
             # A change of its hosts must not publish a part of the coming change (16.2).
             registered = coming.former.get(app_id, registered)
+        self._build(draft, app_id, registered)
+
+    def _build(self, draft: _Draft, app_id: str, registered: AppUpdate | None) -> None:
         if registered is None and not self._is_announced(app_id):
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)

@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from smartgw.bundles.checksums import Checksums
 from smartgw.callers.key_records import key_key
 from smartgw.callers.keys import ApiKey
+from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
 from smartgw.routing.policy import UNREADABLE_POLICY
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
@@ -50,7 +51,7 @@ _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
 _DOMAIN_KEYS: Final = f"{DOMAINS}."
 _CLAIMING: Final = (f"{RecordKind.APPS}.", _DOMAIN_KEYS)
 """What the keys of records begin with that claim names."""
-UNVERSIONED: Final = (f"{RecordKind.PROBERS}.",)
+UNVERSIONED: Final = (f"{RecordKind.PROBERS}.", f"{RecordKind.ROLLOUTS}.")
 """What the keys of records begin with that are the gateways' own notes. No version counts them."""
 ENCODED: Final = b"~"
 """Begins a value in base64, in place of one that does not fit on a line."""
@@ -109,6 +110,7 @@ class StateDifference:
         zones: origins of the changed zones.
         domains: keys of changed claims, and of gateways that check domains.
         keys: ids of changed API keys.
+        rollouts: a rollout has changed.
         written: the keys that each change wrote, by its last revision. 0: the change is unknown.
     """
 
@@ -117,10 +119,12 @@ class StateDifference:
     zones: frozenset[bytes] = frozenset()
     domains: frozenset[str] = frozenset()
     keys: frozenset[str] = frozenset()
+    rollouts: bool = field(default=False, kw_only=True)
     written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
 
     def __bool__(self) -> bool:
-        return bool(self.apps or self.enrolments or self.zones or self.domains or self.keys)
+        named = self.apps or self.zones or self.domains or self.keys
+        return bool(named or self.enrolments or self.rollouts)
 
 
 def value_of(stored: Stored | Skipped | None) -> bytes | None:
@@ -168,6 +172,7 @@ class Desired:
         newer: the number of apps that a newer version wrote, whose names are unknown.
         contested: the number of names that several apps claim.
         lift: see `generation`.
+        rollouts: the id and the number of each piece of a rollout.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -179,6 +184,7 @@ class Desired:
     newer: int = 0
     contested: int = 0
     lift: int = field(default=0, kw_only=True)
+    rollouts: frozenset[tuple[str, int]] = field(default=frozenset(), kw_only=True)
     summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
 
     @property
@@ -360,6 +366,7 @@ class Desired:
             ),
             frozenset(key for key, _ in domains),
             frozenset(key.key_id for key in self.all_of(ApiKey)),
+            rollouts=bool(self.rollouts),
         )
 
 
@@ -402,6 +409,7 @@ class Draft:
         self._zones: set[bytes] = set()
         self._domains: set[str] = set()
         self._keys: set[str] = set()
+        self._rollouts = base.rollouts
         self._written: dict[int, list[str]] = {}
         self.revision, self.lift = base.revision, base.lift
 
@@ -464,12 +472,14 @@ class Draft:
             self._newer,
             self._contested,
             lift=self.lift,
+            rollouts=self._rollouts,
             summed=self._base.summed,
         )
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
             written=self._written,
+            rollouts=self._rollouts is not self._base.rollouts,
         )
 
     # ---- what was read already ----
@@ -512,6 +522,9 @@ class Draft:
                 self._domains.add(key)
             elif isinstance(record, ApiKey):
                 self._keys.add(record.key_id)
+            elif isinstance(record, RolloutPiece):
+                piece = {(record.rollout_id, record.number)}
+                self._rollouts = self._rollouts - piece if after is None else self._rollouts | piece
             elif isinstance(record, RulesHead):
                 self._apps.add(record.app_id)
             elif isinstance(record, RulesPart):

@@ -152,7 +152,7 @@ def create_question(
         "max_msgs_per_subject": history,
         "max_msg_size": LARGEST,
         "num_replicas": replicas,
-        "duplicate_window": 120 * _SECOND,
+        "duplicate_window": min(120, age or 120) * _SECOND,
         "allow_rollup_hdrs": True,
         "deny_delete": True,
         "allow_direct": True,

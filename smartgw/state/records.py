@@ -20,6 +20,7 @@ from smartgw.callers.terms import (
     read_terms,
     write_terms,
 )
+from smartgw.rollouts.core.pieces import ROLLOUTS, RolloutPiece, piece_key, piece_members, piece_of
 from smartgw.routing.names import (
     canonical_hostname,
     canonical_label,
@@ -124,6 +125,7 @@ class RecordKind(StrEnum):
     RULE_PARTS = RULE_PARTS
     TOKENS = TOKENS
     KEYS = KEYS
+    ROLLOUTS = ROLLOUTS
 
 
 class Unreadable(ValueError):
@@ -212,6 +214,7 @@ Record = (
     | RulesHead
     | RulesPart
     | ApiKey
+    | RolloutPiece
 )
 
 
@@ -294,6 +297,8 @@ def key_of(record: Record) -> str:
             return rules_part_key(record.app_id, record.name)
         case ApiKey():
             return key_key(record.key_id)
+        case RolloutPiece():
+            return piece_key(record.rollout_id, record.number)
 
 
 def kind_of(key: str) -> str:
@@ -415,6 +420,8 @@ def encode(record: Record) -> bytes:
             members = rules_members(record)
         case ApiKey():
             members = key_members(record)
+        case RolloutPiece():
+            members = piece_members(record)
     return json.dumps({"v": version, **members}, ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -555,6 +562,7 @@ _READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
     RecordKind.RULE_PARTS: rules_part_of,
     RecordKind.TOKENS: token_of,
     RecordKind.KEYS: key_of_members,
+    RecordKind.ROLLOUTS: piece_of,
 }
 FORMS: Final[Mapping[str, int]] = {
     **dict.fromkeys(_READERS, 1),

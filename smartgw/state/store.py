@@ -107,12 +107,12 @@ class Store:
         self.checks: list[ChangeCheck] = []
         self._bus = bus
         self._name, self._replicas = bucket, replicas
-        self._requests = BusRequests(bus, f"{inbox}.r")
+        self.requests = BusRequests(bus, f"{inbox}.r")
         self._read = asyncio.Event()
         self._on_loaded = on_loaded
         self._view = StateCache(on_change, self._loaded, lambda: self._follower.behind)
         self._follower = BucketFollower(
-            *(bus, self._requests, f"{inbox}.p", bucket, replicas, self._view),
+            *(bus, self.requests, f"{inbox}.p", bucket, replicas, self._view),
             reconcile=reconcile,
             on_absent=on_absent,
         )
@@ -144,7 +144,7 @@ class Store:
     def on_bus(self, connected: bool) -> None:
         """Process a change of the bus connection."""
         if not connected:
-            self._requests.lost()
+            self.requests.lost()
             self._follower.disconnected()
 
     def lift(self, lift: int) -> None:
@@ -244,7 +244,7 @@ class Store:
         subject, question = jetstream.past_question(self._name, revision, key)
         try:
             async with self._sending:
-                delivery = await self._requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
+                delivery = await self.requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
             return jetstream.past_of(self._name, jetstream.answer(delivery.payload))
         except (BusAway, JetStreamError) as error:
             if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:
@@ -442,7 +442,7 @@ class Store:
             unconfirmed += len(subject) + len(headers) + len(value)
             if place == 1 or unconfirmed > _UNCONFIRMED:
                 unconfirmed = 0
-                delivery = await self._requests.ask(subject, value, headers=headers)
+                delivery = await self.requests.ask(subject, value, headers=headers)
                 if delivery.payload:  # empty while all is well
                     jetstream.answer(delivery.payload)
                     raise StateUnavailable("batches need nats-server 2.12 or later")
@@ -464,7 +464,7 @@ class Store:
         try:
             async with self._sending:
                 way.sent = True
-                delivery = await self._requests.ask(
+                delivery = await self.requests.ask(
                     f"{bucket.writes}{key}", value, headers=headers, timeout=ANSWER_TIMEOUT
                 )
         except AnswerLost as lost:

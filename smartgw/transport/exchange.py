@@ -19,6 +19,7 @@ from smartgw.routing.clusters import ClusterView
 from smartgw.routing.failover import RetryPlan
 from smartgw.routing.forward_tokens import ForwardToken, TokenKind
 from smartgw.routing.snapshot import VirtualHost
+from smartgw.routing.trial import RolloutSide
 from smartgw.rules.routed import PluginResponse, Routed
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.traces import Trace
@@ -448,6 +449,7 @@ class Exchange:
         admitted: the request counts towards its app's share.
         over: the exchange has ended, and later events are ignored.
         routed: what the app's rules decided, None for an app without rules.
+        side: the old or the new rules, None unless its app is in a rollout (16.10).
         call: what the request costs, None where the app's record says nothing of that (14.12).
         consumer: who calls, None if only the address is known (14.2).
         subprotocol: the subprotocol in which a browser has shown its credential, else empty.
@@ -488,6 +490,7 @@ class Exchange:
         "routed",
         "sent",
         "sent_bytes",
+        "side",
         "started",
         "status",
         "subprotocol",
@@ -531,6 +534,7 @@ class Exchange:
         self.vhost: VirtualHost | None = None
         self.asked: VirtualHost | None = None
         self.routed: Routed | None = None
+        self.side: RolloutSide | None = None
         self.link: ConnectionPool | None = None
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None

@@ -16,6 +16,7 @@ from smartgw.api.changes.document import (
     pointer_to,
     read_document,
 )
+from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec, validated
@@ -48,8 +49,8 @@ APPLY = Operation(
     "/api/v3/changes",
     "Write and delete many records as one",
     "JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `plugins` for "
-    "all apps, `delete` with names such as `apps/shop`, `note` and `dry_run`, each optional. Up to "
-    "1,000 records come into force together, or none of them is stored.",
+    "all apps, `delete` with names such as `apps/shop`, `note`, `dry_run` and `rollout`, each "
+    "optional. Up to 1,000 records come into force together, or none of them is stored.",
     "changes",
     Access.SERVICE,
     (_STORED, _REFUSED, _AWAY),
@@ -76,13 +77,14 @@ class ApplyApi:
     def __init__(self, gateway: GatewayView, audit: Audit, deletions: Deletions) -> None:
         self._gateway, self._audit, self._deletions = gateway, audit, deletions
         self._aside = BackgroundExecutor()
+        self._rollouts = RolloutsApi(gateway, audit)
         self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
 
     async def _apply(self, call: Call) -> Reply:
         _, body = await self._aside.run(read_body, call, _change_write)
         document = await self._aside.run(read_document, body)
-        committed = await self._commit(call, document, body.note, body.dry_run)
-        return await self._answer(call, "change.apply", document, committed, body.dry_run)
+        stored = await self._commit(call, document, body)
+        return await self._answer(call, "change.apply", document, *stored, body.dry_run)
 
     async def _roll_back(self, call: Call) -> Reply:
         body: RollbackWrite = call.body
@@ -94,25 +96,27 @@ class ApplyApi:
             message = f"no change with the generation {body.generation} is kept"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
         document = ChangeDocument({one.key: one.before for one in past})
-        note = body.note or f"undoes {body.generation}"
+        body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
         guarded = () if body.force else past
-        committed = await self._commit(
-            call, document, note, body.dry_run, lambda desired: _check_since(desired, guarded)
+        stored = await self._commit(
+            call, document, body, lambda desired: _check_since(desired, guarded)
         )
-        return await self._answer(call, "change.rollback", document, committed, body.dry_run)
+        return await self._answer(call, "change.rollback", document, *stored, body.dry_run)
 
     async def _commit(
         self,
         call: Call,
         document: ChangeDocument,
-        note: str,
-        dry_run: bool,
+        body: ChangeWrite | RollbackWrite,
         check: Callable[[Desired], None] = lambda _: None,
-    ) -> Committed:
-        """Store a document if `check` raises nothing for the state. Raises ApiError."""
+    ) -> tuple[Committed, dict[str, Any] | None]:
+        """Store a document if `check` raises nothing for the state. Raises ApiError.
+
+        Return the change, and its rollout if it has one.
+        """
         durable = self._durable()
         if (by := authorship()) is not None:
-            by.note = note
+            by.note = body.note
         if None in document.wanted.values():
             await self._deletions.prepare(durable.desired)
 
@@ -123,7 +127,11 @@ class ApplyApi:
             return change
 
         try:
-            return await durable.commit(plan, dry_run=dry_run)
+            if body.rollout is None:
+                return await durable.commit(plan, dry_run=body.dry_run), None
+            return await self._rollouts.open(
+                call, plan, body.rollout, body.note, dry_run=body.dry_run
+            )
         except NameTaken as error:
             raise name_taken(call, durable.desired, error, _claimant(document, error)) from None
         except Conflict:
@@ -132,12 +140,19 @@ class ApplyApi:
             raise not_stored(error) from None
 
     async def _answer(
-        self, call: Call, action: str, document: ChangeDocument, committed: Committed, dry_run: bool
+        self,
+        call: Call,
+        action: str,
+        document: ChangeDocument,
+        committed: Committed,
+        rollout: dict[str, Any] | None,
+        dry_run: bool,
     ) -> Reply:
         """Write a change to the audit log, and return what it has done."""
         changed = await self._aside.run(_changed, document, committed, dry_run)
         note_standing(committed.before, document.wanted.keys() - committed.change.keys())
         if changed and not dry_run:
+            action = action if rollout is None else "rollout.create"
             await self._audit.note_all(call.service, call.request_id, action, changed)
             changed = [{"record": one["record"], "action": one["action"]} for one in changed]
         return Reply(
@@ -147,6 +162,7 @@ class ApplyApi:
                 "unchanged": len(document.wanted) - len(changed),
                 "advice": await self._aside.run(self._advice, document) if document.rules else [],
                 "dry_run": dry_run,
+                **({} if rollout is None else {"rollout": rollout}),
             }
         )
 

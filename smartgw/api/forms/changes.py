@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import ConfigDict, Field
 
 from smartgw.api.forms.base import Model
+from smartgw.api.forms.rollouts import RolloutView, RolloutWrite
 
 MAX_WAIT: Final = 60
 """Seconds for which a write may wait for the gateways."""
@@ -44,6 +45,7 @@ class ChangeWrite(Model):
     delete: list[str] = Field(default=[], examples=[["rules/blog", "apps/blog"]])
     note: Note = ""
     dry_run: DryRun = False
+    rollout: RolloutWrite = None
 
 
 class RollbackWrite(Model):
@@ -55,6 +57,7 @@ class RollbackWrite(Model):
     )
     note: Note = ""
     dry_run: DryRun = False
+    rollout: RolloutWrite = None
 
 
 class ChangedRecord(Model):
@@ -74,3 +77,6 @@ class AppliedChange(Model):
     unchanged: int = Field(examples=[0], description="Records that were as wanted already.")
     advice: list[str] = Field(examples=[[]], description="What is allowed, but may not be meant.")
     dry_run: DryRun
+    rollout: RolloutView | None = Field(
+        default=None, examples=[None], description="It has all of `changed` but the facts."
+    )

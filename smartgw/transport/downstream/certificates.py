@@ -67,9 +67,13 @@ class ServerCertificates:
 
     def has_valid(self, hostname: str) -> bool:
         """Return whether a hostname has a certificate that clients accept now."""
+        return self.valid(hostname) is not None
+
+    def valid(self, hostname: str) -> Certificate | None:
+        """Return that certificate, or None."""
         now = time.time()
         found = self._index.best(hostname, now)
-        return found is not None and found.not_before <= now <= found.not_after
+        return found if found is not None and found.not_before <= now <= found.not_after else None
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         """Return the TLS state for a new client. `hello`: the first data that it sent."""

@@ -181,6 +181,8 @@ class FakeGateway:
     now_ready: FakeReadiness = field(default_factory=FakeReadiness)
     broken: bool = False
     durable: DurableState | None = None
+    rollouts: None = None
+    probes: None = None
     domains: DomainWatcher | None = None
     certificates: CertificateOrders | None = None
     reserved: Reserved = field(default_factory=lambda: Reserved.of(["smart-app.test"], []))

@@ -18,6 +18,7 @@ PARAMETERS = {
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
     **{"hostname": "shop.example.com", "request_id": "r1", "key_id": "4f1c9ab2d7e0"},
+    "rollout_id": "r-1",
 }
 BODIES = {
     "put_app": "{}",

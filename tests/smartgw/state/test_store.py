@@ -295,7 +295,7 @@ async def test_whether_it_may_be_stored_is_told(
     if way in ("no answer", "no time"):
         gateways.nats.freeze()
     else:
-        monkeypatch.setattr(gateway.store._requests, "ask", answer)
+        monkeypatch.setattr(gateway.store.requests, "ask", answer)
     try:
         for change in (
             gateway.store.write(register(app_id="shop", hostnames=SHOP.hostnames, limit=9)),

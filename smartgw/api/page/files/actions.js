@@ -65,3 +65,17 @@ export const renew = ({ name }) => action(
   `smartgw certs renew ${name}`,
   "POST", `certificates/${encodeURIComponent(name)}/renew`,
 );
+
+const ACTS = {
+  approve: ["Approve", "Your name is kept with the change."],
+  start: ["Start", "The gateways of the first wave get the new rules."],
+  promote: ["Promote", "The gateways and callers of the next wave get the new rules."],
+  retry: ["Retry", "The gateways that have failed are asked again."],
+  abort: ["Abort", "All gateways go back to the old rules. The change is dropped."],
+};
+
+// With the wave that is shown, so that two people who promote together tell one wave.
+export const steer = ({ id, wave }, act) => action(
+  `${ACTS[act][0]} ${id}`, ACTS[act][1], `smartgw rollout ${id} ${act}`,
+  "POST", `rollouts/${encodeURIComponent(id)}/${act}${act === "promote" ? `?wave=${wave}` : ""}`,
+);

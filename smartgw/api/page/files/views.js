@@ -5,7 +5,7 @@ import {
 } from "./parts.js";
 import { MOST, route, show, to } from "./route.js";
 import { traffic } from "./traffic.js";
-import { check, drain, renew, suspend } from "./actions.js";
+import { check, drain, renew, steer, suspend } from "./actions.js";
 
 const e = encodeURIComponent;
 const asked = () => `sort=${e(route.sort)}&match=${e(route.match)}&limit=${route.rows}`;
@@ -49,7 +49,7 @@ const wrong = ({ requests }) => section(
 
 // ---- now ----
 
-function now({ clusters, gateways, healthy, hosts, ready, missing }, events, { history }, { present, ended }) {
+function now({ clusters, gateways, healthy, hosts, ready, missing }, events, { history }, { rollouts = [] }, { present, ended }) {
   const severities = ["critical", "warning", "info"]
     .map(severity => [severity, present.filter(one => one.severity === severity).length])
     .filter(([, count]) => count);
@@ -60,6 +60,7 @@ function now({ clusters, gateways, healthy, hosts, ready, missing }, events, { h
       ${plural(gateways.length, "gateway")} · ${healthy} of ${plural(hosts, "host")}${clusters.length > 1 ? " in this cluster" : ""}</p>
     ${ready ? nothing : html`<p>${mark("critical", `This gateway is not ready: ${missing.join("; ")}`)}</p>`}
     ${problems(present)}
+    ${underWay(rollouts.filter(one => !["complete", "rolled_back"].includes(one.state)))}
     ${traffic("The last hour of this gateway", history, events.events)}
     ${ended.length ? section("Ended in the last 10 minutes", problems(ended)) : nothing}
     ${changes(events)}`;
@@ -303,7 +304,7 @@ const CHANGES = [
   ["At", "gateway"],
 ];
 const COMPARED = [["Member", "name"], ["Before", "before"], ["After", "after"]];
-const LOGS = { events: "Events of this gateway", audit: "Who changed what" };
+const LOGS = { events: "Events of this gateway", audit: "Who changed what", rollouts: "Rollouts" };
 
 const changed = content => html`<h2>Changes</h2>${tabs("Changes", "changes", LOGS)}${content}`;
 const log = ({ events, found }) => changed(list("Events", EVENTS, { ...pick(newest(events), EVENTS), found, total: found }));
@@ -372,6 +373,55 @@ function find(explanation, host, { requests = [] }, registered, { apps = [] }, o
     ${similar.length ? section("Apps with this text", html`<p>${similar.map(one => html`${link(one.app_id, "apps", one.app_id)} `)}</p>`) : nothing}`;
 }
 
+// ---- rollouts ----
+
+const stage = one => state(one.why, one.state.replace("_", " "));
+const records = ({ records, record_count }, most) =>
+  records.slice(0, most).join(", ") + (record_count > most ? ` and ${record_count - most} more` : "");
+const ROLLOUTS = [
+  ["Rollout", "id", one => link(one.id, "changes", "rollouts", one.id)],
+  ["State", "state", stage],
+  ["Wave", "wave", one => `${one.wave} of ${one.waves}`],
+  ["Changes", "records", one => records(one, 2)],
+  ["By", "author"],
+  ["Made (UTC)", "created_at", one => moment(one.created_at)],
+];
+const WAVES = [
+  ["Gateway", "gateway"],
+  ["From wave", "wave"],
+  ["Callers with the new rules", "callers", one => html`<progress aria-hidden="true" max="100" value=${one.callers}></progress> ${one.callers} %`],
+  ["Answer", "answer", one => html`${state(["refused", "silent"].includes(one.answer), one.answer)} ${one.refusal}`],
+];
+const SIDES = [
+  ["Rules", "side"],
+  ["Requests", "requests"],
+  ["Went wrong", "wrong", one => `${one.wrong} (${((100 * one.wrong) / (one.requests || 1)).toFixed(1)} %)`],
+];
+
+const underWay = some => (some.length ? section("Rollouts under way", table("Rollouts under way", ROLLOUTS, some)) : nothing);
+const rollouts = found => changed(list("Rollouts", ROLLOUTS, pick(found.rollouts, ROLLOUTS)));
+
+function rollout(one) {
+  const { approvals, promote_after: pause } = one.strategy;
+  const sides = Object.entries(one.traffic ?? {}).map(([side, count]) => ({ side, ...count }));
+  return html`<h2>Rollout ${one.id}</h2>
+    ${facts([
+      ["State", html`${stage(one)}, for ${since(one.changed_at)}`],
+      ["Why", one.why],
+      ["Wave", `${one.wave} of ${one.waves}`],
+      ["Goes on by itself", pause !== null && one.state === "paused" ? `after a pause of ${lasting(pause)}` : ""],
+      ["Changes", records(one, 20)],
+      ["By", one.author],
+      ["Note", one.note],
+      ["Approvals", approvals ? `${one.approved_by.length} of ${approvals} ${one.approved_by.join(", ")}` : ""],
+      ["Led by", one.leader],
+      ...one.acts.map(act => [`To ${act} it`, steer(one, act)]),
+      ["To undo it", one.state === "complete" ? advice(`smartgw rollback ${one.generation}`) : ""],
+    ])}
+    ${sides.length ? section("Requests in this wave", table("Requests in this wave", SIDES, sides)) : nothing}
+    ${section("Gateways", table("Gateways", WAVES, one.gateways))}`;
+}
+
 // ---- all ----
 
 const event = id => `events?match=${e(id)}&last=8`;
@@ -398,6 +448,7 @@ export function viewed() {
       if (more.length === 2) return [more[1], [`apps/${e(more[0])}/domains/${e(more[1])}`], domain];
       return ["Names", [{ certificates: "certificates", zones: `dns/zones?limit=${MOST}` }[id] ?? `domains?limit=${MOST}`], names, true];
     case "changes":
+      if (id === "rollouts") return more.length ? [`Rollout ${more[0]}`, [`rollouts/${e(more[0])}`], rollout] : ["Changes", ["rollouts"], rollouts];
       if (more.length) return ["Change", [`changes/${e(more[0])}`], change];
       return id === "audit"
         ? ["Changes", [`changes?match=${e(route.match)}&limit=${route.rows}`], audit]
@@ -406,6 +457,6 @@ export function viewed() {
       return [text, [requested(text), `hosts/${e(text)}`, `requests?id=${e(text)}`, `apps/${e(text)}`,
         `overview/apps?match=${e(text)}&limit=10`, "overview/clusters"], find, true];
     default:
-      return ["Now", ["overview/clusters", "events?last=8", "traffic"], now];
+      return ["Now", ["overview/clusters", "events?last=8", "traffic", "rollouts"], now];
   }
 }

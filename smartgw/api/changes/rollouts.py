@@ -1,0 +1,286 @@
+"""The API's operations that show and steer rollouts (contract 16.12, 16.15)."""
+
+import contextlib
+import time
+from functools import partial
+from typing import Any, Final
+
+from pydantic import Field
+
+from smartgw.api import models
+from smartgw.api.answers import ApiError, BadBody, rfc3339
+from smartgw.api.audit import Audit
+from smartgw.api.changes.document import name_of
+from smartgw.api.forms.base import Model
+from smartgw.api.forms.rollouts import RolloutList, RolloutView
+from smartgw.api.gateway import GatewayView
+from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.records import no_state, not_stored
+from smartgw.api.rights import need, unknown
+from smartgw.callers.rights import Right
+from smartgw.problems.events import named
+from smartgw.rollouts.core.machine import ActRefused, RolloutMachine, planned
+from smartgw.rollouts.core.pieces import FIRST
+from smartgw.rollouts.core.progress import RolloutState
+from smartgw.rollouts.core.strategy import Strategy
+from smartgw.rollouts.leader import advance
+from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
+from smartgw.rollouts.service import Rollouts
+from smartgw.rollouts.writes import next_id, opening, split, written_by
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import ChangePlan, Committed, DurableState, StateUnavailable
+from smartgw.state.records import RecordKind, kind_of
+from smartgw.state.tenants.ownership import tenants_of
+
+_NAMED: Final = 20
+"""Records whose names a rollout keeps."""
+_SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
+_MISSING = ResponseSpec(404, "There is no such rollout.", models.Error)
+_REFUSED = ResponseSpec(409, "That does not fit its state.", models.Error)
+_AWAY = ResponseSpec(503, "The shared state is away.", models.Error)
+
+
+class PromotedWave(Model):
+    """Makes it safe to repeat a promotion."""
+
+    wave: int = Field(
+        default=0, ge=0, le=100, examples=[1], description="Only if this wave was told last."
+    )
+
+
+LIST = Operation(
+    "list_rollouts",
+    "GET",
+    "/api/v3/rollouts",
+    "The rollouts",
+    f"Those under way and the last {MAX_KEPT}. A change with `rollout` makes one.",
+    "changes",
+    Access.SERVICE,
+    (ResponseSpec(200, "The rollouts.", RolloutList), _AWAY),
+    about=About.TENANTS,
+)
+SHOW = Operation(
+    "get_rollout",
+    "GET",
+    "/api/v3/rollouts/{rollout_id}",
+    "A rollout",
+    "Its state, the answer of each gateway, and the traffic under the old and the new rules.",
+    "changes",
+    Access.SERVICE,
+    (_SHOWN, _MISSING, _AWAY),
+    about=About.TENANTS,
+)
+_ACTS: Final = {
+    "approve": "The caller counts once. Its author gets 409 `own_change`.",
+    "start": "Tells the first wave. Without enough approvals this is 409 `not_approved`.",
+    "promote": "Tells the next wave. Unless the rollout is paused, this is 409 `wave_open`.",
+    "retry": "Asks the failed gateways again. Unless it has stopped, this is 409 `not_stopped`.",
+    "abort": "All gateways go back to the old rules, and the change is dropped.",
+}
+_NEXT: Final = {
+    RolloutState.WAITING: ["start", "abort"],
+    RolloutState.RUNNING: ["abort"],
+    RolloutState.PAUSED: ["promote", "abort"],
+    RolloutState.STOPPED: ["retry", "abort"],
+}
+
+
+def _operation(act: str) -> Operation:
+    return Operation(
+        f"{act}_rollout",
+        "POST",
+        f"{SHOW.path}/{act}",
+        f"{act.capitalize()} a rollout",
+        f"{_ACTS[act]} After its end, each act is 409 `over`.",
+        "changes",
+        Access.SERVICE,
+        (_SHOWN, _MISSING, _REFUSED, _AWAY),
+        query=PromotedWave if act == "promote" else None,
+        right=Right.APPROVE if act == "approve" else Right.ROLLOUT,
+        about=About.TENANTS,
+    )
+
+
+class RolloutsApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+        self._gateway, self._audit = gateway, audit
+        self.bounds: tuple[Bound, ...] = (
+            (LIST, self._list),
+            (SHOW, self._show),
+            *((_operation(act), partial(self._act, act)) for act in _ACTS),
+        )
+
+    async def open(
+        self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
+    ) -> tuple[Committed, dict[str, Any] | None]:
+        """Store the facts of a change, and a rollout for the rest.
+
+        Return the whole change, and the rollout unless nothing is left for one. Raises BadBody and
+        the errors of `DurableState.commit`.
+        """
+        need(call.service.rights, Right.ROLLOUT)
+        durable, rollouts = self._parts()
+        self._gateway.watch.report_now()  # it may not have told yet that it is drained
+        gateways = rollouts.hearing.present(time.monotonic())
+        _check_waves(strategy, gateways)
+        least = max(strategy.approvals, self._gateway.settings.rollouts.approvals)
+        strategy = strategy.model_copy(update={"approvals": least})
+        made: Rollout | None = None
+
+        def pin(desired: Desired) -> StateChange:
+            nonlocal made
+            made, (facts, rest) = None, split(desired, plan(desired))
+            if not rest:
+                return facts
+            rollout_id, now = next_id(desired), time.time()
+            keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
+            made = Rollout(
+                id=rollout_id,
+                created=now,
+                strategy=strategy,
+                progress=planned(rollout_id, strategy, gateways, desired.generation, now),
+                author=call.service.subject,
+                request_id=call.request_id,
+                note=note,
+                tenants=_tenants(desired, rest),
+                keys=tuple(keys[:_NAMED]),
+                records=len(keys),
+            )
+            return {**facts, **opening(desired, made, rest)}
+
+        with written_by():
+            # What could not be stored in the end must not begin.
+            whole = await durable.commit(plan, dry_run=True)
+            if rollouts.lease is not None and not dry_run:
+                await rollouts.lease.claim()  # nor what nobody could lead
+            stored = await durable.commit(pin, dry_run=dry_run)
+        shown = None if made is None or dry_run else self._view(call, made)
+        return Committed(stored.generation, whole.before, whole.change), shown
+
+    async def _list(self, call: Call) -> Reply:
+        call.need()
+        desired = self._parts()[0].desired
+        seen = (one for one in rollouts_in(desired) if _sees(call, one))
+        return Reply({"rollouts": [_summary(one, desired) for one in seen]})
+
+    async def _show(self, call: Call) -> Reply:
+        with contextlib.suppress(ApiError):
+            return Reply(self._view(call, self._find(call)))
+        # Another gateway may have made it a moment ago.
+        with contextlib.suppress(StateUnavailable):
+            await self._parts()[0].look()
+        return Reply(self._view(call, self._find(call)))
+
+    async def _act(self, act: str, call: Call) -> Reply:
+        def do(machine: RolloutMachine, rollout: Rollout) -> None:
+            machine.act(act, call.service.subject, rollout.author)
+            if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
+                raise ActRefused("wave_open", f"wave {rollout.progress.wave} was told last")
+
+        durable, _ = self._parts()
+        try:
+            await durable.look()
+            before = self._find(call)
+            after = await advance(durable, before.id, do) or before
+        except ActRefused as refused:
+            raise ApiError(409, refused.reason, str(refused)) from None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        if after != before:
+            members = {"state", "wave", "approved_by"}
+            told = (
+                one.progress.model_dump(mode="json", include=members) for one in (before, after)
+            )
+            subject = {"rollout": after.id}
+            await self._audit.note(call.service, call.request_id, f"rollout.{act}", subject, *told)
+        return Reply(self._view(call, after))
+
+    def _find(self, call: Call) -> Rollout:
+        rollout_id = call.path["rollout_id"]
+        rollout = rollout_in(self._parts()[0].desired, rollout_id)
+        if rollout is None or not _sees(call, rollout):
+            raise unknown("rollout", rollout_id)
+        call.need()
+        return rollout
+
+    def _view(self, call: Call, rollout: Rollout) -> dict[str, Any]:
+        """Return a rollout as `RolloutView`. Only the platform sees its gateways."""
+        (durable, rollouts), progress = self._parts(), rollout.progress
+        hearing, platform = rollouts.hearing, call.sees(None)
+        said, (new, old) = hearing.said(rollout), hearing.traffic(rollout)
+        compared = progress.wave and progress.state in _NEXT
+        over = not generation_of(durable.desired, rollout.id, FIRST)
+        gateways = [
+            {
+                "gateway": name,
+                "wave": member.shares.count(0),
+                "callers": progress.share(name),
+                "answer": member.answer,
+                "refusal": said[name].refusal if name in said else "",
+            }
+            for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
+        ]
+        return {
+            **_summary(rollout, durable.desired),
+            "strategy": rollout.strategy.model_dump(),
+            "approved_by": progress.approved_by,
+            "leader": hearing.leader(time.monotonic()) if platform and not over else None,
+            "gateways": gateways if platform else [],
+            "traffic": {"new": new._asdict(), "old": old._asdict()} if compared else None,
+        }
+
+    def _parts(self) -> tuple[DurableState, Rollouts]:
+        durable, rollouts = self._gateway.durable, self._gateway.rollouts
+        if durable is None or rollouts is None:
+            raise no_state()
+        return durable, rollouts
+
+
+def _summary(rollout: Rollout, desired: Desired) -> dict[str, Any]:
+    """Return a rollout as `RolloutSummary`."""
+    progress = rollout.progress
+    state, acts = progress.state, _NEXT.get(progress.state, [])
+    if state is RolloutState.WAITING and len(progress.approved_by) < rollout.strategy.approvals:
+        acts = ["approve", "abort"]
+    if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST):
+        state = RolloutState.RUNNING  # until its records are stored
+    return {
+        "id": rollout.id,
+        "state": state,
+        "wave": progress.wave,
+        "waves": progress.waves,
+        "generation": rollout.stored_as or progress.generation,
+        "why": progress.why,
+        "records": [*map(name_of, rollout.keys)],
+        "record_count": rollout.records,
+        "author": rollout.author,
+        "note": rollout.note,
+        "created_at": rfc3339(rollout.created),
+        "changed_at": rfc3339(progress.since),
+        "acts": acts,
+    }
+
+
+def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
+    """Raise BadBody for an unknown gateway. Its wave would be left out, and the next be first."""
+    for number, wave in enumerate(strategy.waves or ()):
+        if isinstance(wave.gateways, list) and (others := {*wave.gateways} - {*gateways}):
+            message = f"{named(others)}: write cluster/gateway, as smartgw gateways lists them"
+            raise BadBody((f"/rollout/waves/{number}/gateways", message))
+
+
+def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:
+    """Return whose records a change writes or deletes, or None if some are the platform's."""
+    owners = [
+        tenants_of(state, record)
+        for state in (desired, desired.after(change)[0])
+        for key in change
+        if (record := state.record(key)) is not None
+    ]
+    return tuple(sorted({name for some in owners for name in some})) if all(owners) else None
+
+
+def _sees(call: Call, rollout: Rollout) -> bool:
+    return all(map(call.sees, rollout.tenants or (None,)))

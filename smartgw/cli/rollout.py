@@ -1,0 +1,200 @@
+"""`smartgw rollout`: shows rollouts, and starts, promotes or aborts one (contract 16.12)."""
+
+import argparse
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+from smartgw.cli import CommandError, progress
+from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, Unreachable, ask_any, done, endpoints
+from smartgw.cli.layout import beside, duration, listing, show, tell
+from smartgw.cli.parser import argument, between
+
+HELP = "show changes on their way through the gateways; promote or abort one"
+EXAMPLES = f"""\
+`smartgw apply FILE --rollout canary` makes a rollout. It pauses after each wave, and rolls back by
+itself if a gateway refuses it or requests go wrong.
+
+An act waits until the gateways have answered. The exit code is 1 if the rollout has failed. Ctrl-C
+ends the waiting, not the rollout.
+
+{WHERE}
+examples:
+  smartgw rollout                  all rollouts, the newest first
+  smartgw rollout r-12             its gateways and its traffic
+  smartgw rollout r-12 promote     tell the next wave
+  smartgw rollout r-12 abort       back to the old rules everywhere
+  smartgw rollout r-12 --watch     wait for its end
+"""
+ARGUMENTS = (
+    *GATEWAY,
+    argument("id", metavar="ID", nargs="?", help="the rollout (default: list all)"),
+    argument(
+        "act",
+        metavar="ACT",
+        nargs="?",
+        choices=("start", "approve", "promote", "retry", "abort"),
+        help="start, approve, promote, retry or abort",
+    ),
+    argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
+)
+OPTIONS: Final = (
+    argument(
+        "--rollout",
+        metavar="STRATEGY",
+        choices=("immediate", "staged", "canary"),
+        help="take it through the gateways in waves: immediate, staged (a tenth, half, all) or "
+        "canary (a tenth of one gateway's callers, then all)",
+    ),
+    argument(
+        "--promote-after",
+        metavar="SECONDS",
+        type=between(0, 2_592_000),
+        help="let the rollout go on by itself after each pause, and wait for its end",
+    ),
+    argument("--no-start", action="store_true", help="make the rollout, and let it wait"),
+)
+"""The options of commands that can make a rollout."""
+_PATH: Final = "/api/v3/rollouts"
+_ENDED: Final = ("complete", "rolled_back", "stopped")
+_FAILED: Final = ("rolling_back", "rolled_back", "stopped")
+_POLL_SECONDS: Final = 0.3
+_AWAY_SECONDS: Final = 30.0
+"""The gateway that is asked may restart, even because of the rollout."""
+
+Shown = Mapping[str, Any]
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.id is None:
+        found = done(ask_any(gateways, "GET", _PATH)[1])
+        tell(found, _table(found["rollouts"]), as_json=args.json)
+        return 0
+    rollout = _ask(gateways, args.id, args.act)
+    waits = args.watch or args.act is not None
+    if waits:
+        rollout = _follow(gateways, rollout, to_the_end=args.watch)
+    tell(rollout, _lines(rollout), as_json=args.json)
+    return int(waits and args.act != "abort" and _has_failed(rollout))
+
+
+def asked(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
+    """Return the member `rollout` of a change, if any: the `OPTIONS` over what a file has."""
+    if not (args.rollout or written) and (args.no_start or args.promote_after is not None):
+        raise CommandError("--promote-after and --no-start are for a rollout; add --rollout canary")
+    wanted = {"strategy": written} if isinstance(written, str) else written or {}
+    if isinstance(wanted, dict):
+        if args.rollout is not None:
+            wanted = {**wanted, "strategy": args.rollout, "waves": None}
+        if args.promote_after is not None:
+            wanted = {**wanted, "promote_after": args.promote_after}
+    return {"rollout": wanted} if wanted else {}
+
+
+def begin(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
+    """Start the rollout of a change unless it must wait. Print both, and return the exit code."""
+    gateways, rollout = endpoints(args), applied["rollout"]
+    if not args.json:
+        show((*described, ""))
+    if not args.no_start and "start" in rollout["acts"]:
+        by_itself = rollout["strategy"]["promote_after"] is not None
+        rollout = _follow(gateways, _ask(gateways, rollout["id"], "start"), to_the_end=by_itself)
+    tell({**applied, "rollout": rollout}, _lines(rollout), as_json=args.json)
+    return int(_has_failed(rollout))
+
+
+def _has_failed(rollout: Shown) -> bool:
+    """Return whether a rollout has stopped, or goes back."""
+    return rollout["state"] in _FAILED
+
+
+def _ask(gateways: Sequence[ApiEndpoint], rollout_id: str, act: str | None = None) -> Any:
+    path = f"{_PATH}/{quote(rollout_id, safe='')}"
+    if act is None:
+        return done(ask_any(gateways, "GET", path)[1])
+    return done(ask_any(gateways, "POST", f"{path}/{act}")[1])
+
+
+def _follow(gateways: Sequence[ApiEndpoint], rollout: Shown, *, to_the_end: bool) -> Shown:
+    answered_at = time.monotonic()
+    try:
+        while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
+            answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
+            progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
+            time.sleep(_POLL_SECONDS)
+            try:
+                rollout, answered_at = _ask(gateways, rollout["id"]), time.monotonic()
+            except Unreachable:
+                if time.monotonic() > answered_at + _AWAY_SECONDS:
+                    raise
+    finally:
+        progress.clear()
+    return rollout
+
+
+def _is_busy(rollout: Shown) -> bool:
+    """Return whether the state will soon change by itself. Failed gateways may need somebody."""
+    answers = {one["answer"] for one in rollout["gateways"]}
+    goes_on = "pending" in answers or not answers & {"refused", "silent"}
+    return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and goes_on)
+
+
+def _title(rollout: Shown) -> str:
+    wave = f", wave {rollout['wave']} of {rollout['waves']}" if rollout["wave"] else ""
+    return f"Rollout {rollout['id']}: {rollout['state'].replace('_', ' ')}{wave}"
+
+
+def _lines(rollout: Shown) -> Iterator[str]:
+    """Yield a rollout for people: its state, its gateways, and what can be done next."""
+    yield _title(rollout)
+    strategy, approvers = rollout["strategy"], rollout["approved_by"]
+    approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
+    pause = strategy["promote_after"] if rollout["state"] == "paused" else None
+    facts = {
+        "why": rollout["why"],
+        "changes": _records(rollout, 8),
+        "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
+        "approvals": approvals if approvers or strategy["approvals"] else "",
+        "goes on": "" if pause is None else f"by itself, after a pause of {duration(pause)}",
+        **{
+            f"{side} rules": f"{count['wrong']:,} of {count['requests']:,} requests went wrong"
+            for side, count in (rollout["traffic"] or {}).items()
+            if count["requests"]
+        },
+    }
+    for name, text in facts.items():
+        if text:
+            yield from beside(f"  {name:<10} ", text)
+    rows = [
+        (
+            *(one["gateway"], str(one["wave"]), f"{one['callers']} %"),
+            ": ".join(filter(None, (one["answer"], one["refusal"]))),
+        )
+        for one in rollout["gateways"]
+    ]
+    yield ""
+    yield from listing(("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER"), rows, "no gateway is left")
+    steps = [f"smartgw rollout {rollout['id']} {act}" for act in rollout["acts"]]
+    if steps:
+        yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
+    elif rollout["state"] == "complete":
+        yield from ("", f"To undo it: smartgw rollback {rollout['generation']}")
+
+
+def _records(rollout: Shown, most: int) -> str:
+    more = rollout["record_count"] - most
+    return ", ".join(rollout["records"][:most]) + (f" and {more} more" if more > 0 else "")
+
+
+def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
+    rows = [
+        (
+            *(one["id"], one["state"], f"{one['wave']} of {one['waves']}"),
+            *(one["created_at"][:16].replace("T", " "), _records(one, 1)),
+        )
+        for one in rollouts
+    ]
+    nothing = "there is no rollout; smartgw apply FILE --rollout canary"
+    return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)

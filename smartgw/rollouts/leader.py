@@ -1,0 +1,102 @@
+"""Writes the steps of rollouts: the acts of operators, and what the leader decides."""
+
+import contextlib
+import time
+from collections.abc import Callable
+
+from smartgw.rollouts.core.machine import RolloutMachine
+from smartgw.rollouts.core.pieces import FIRST, HEAD, piece_key
+from smartgw.rollouts.core.progress import RolloutState
+from smartgw.rollouts.rollout import Pinned, Rollout, generation_of, rollout_in, stored_pieces
+from smartgw.rollouts.writes import written_by
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import (
+    AUTHORSHIP,
+    Authorship,
+    ChangeRefused,
+    Conflict,
+    DurableState,
+    NameTaken,
+)
+from smartgw.state.records import key_of
+
+RolloutEvents = Callable[[RolloutMachine, Rollout], None]
+"""Tells the machine of a rollout what has happened."""
+
+
+async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents) -> Rollout | None:
+    """Store what events make of a rollout, and return it. None: it does not exist.
+
+    The events are told again if another gateway writes first. Raises StateUnavailable.
+    """
+    while True:
+        desired = durable.desired
+        rollout, stored = (
+            rollout_in(desired, rollout_id),
+            desired.stored(piece_key(rollout_id, HEAD)),
+        )
+        if rollout is None or stored is None:
+            return None
+        machine = RolloutMachine(
+            rollout.strategy, rollout.progress, desired.generation, time.time()
+        )
+        events(machine, rollout)
+        if machine.progress == rollout.progress:
+            return rollout
+        rollout = rollout.model_copy(update={"progress": machine.progress})
+        with contextlib.suppress(Conflict):
+            await durable.write(rollout.piece(), stored.revision)
+            return rollout
+        await durable.look()
+
+
+async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
+    """Store the records of a complete rollout, and free those of any that is over.
+
+    Each write can be repeated, so another leader goes on where one has died. Return whether this
+    call has ended the rollout. Raises StateUnavailable.
+    """
+    stored_as = 0
+    if rollout.progress.state is RolloutState.COMPLETE:
+        try:
+            stored_as = await _store(durable, rollout, pinned, gateway)
+        except (ChangeRefused, Conflict, NameTaken) as error:
+            why = f"its records could not be stored: {error}"
+
+            def undo(machine: RolloutMachine, present: Rollout) -> None:
+                if present == rollout:
+                    machine.roll_back(why)
+
+            await advance(durable, rollout.id, undo)
+            return False
+    head = rollout.piece(stored_as=stored_as)
+
+    def release(desired: Desired) -> StateChange:
+        pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
+        return {**pieces, key_of(head): head} if _stands(desired, rollout) else {}
+
+    return bool((await durable.commit(release)).change)
+
+
+async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
+    """Write the pinned records as one change of their author. Return its generation."""
+    approvers = ", ".join(rollout.progress.approved_by)
+    about = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
+    note = f"{rollout.note} ({about})" if rollout.note else about
+    token = AUTHORSHIP.set(Authorship(rollout.author, rollout.request_id, gateway, note))
+    try:
+        with written_by(rollout.id):
+            done = await durable.commit(
+                lambda now: pinned.over(now) if _stands(now, rollout) else {}
+            )
+    finally:
+        AUTHORSHIP.reset(token)
+    # Without a change, the leader before has stored it. A change is named by its last write.
+    last = None if done.change else done.before.stored([*pinned.change][-1])
+    return done.generation if last is None else last.revision + done.before.lift
+
+
+def _stands(desired: Desired, rollout: Rollout) -> bool:
+    """Return whether no other leader has gone on with a rollout."""
+    pins = generation_of(desired, rollout.id, FIRST) > 0
+    return pins and rollout_in(desired, rollout.id) == rollout

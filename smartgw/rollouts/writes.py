@@ -1,0 +1,149 @@
+"""Decides what a new rollout stores, and which writes rollouts forbid (contract 16.11, 16.15)."""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Final
+
+from smartgw.changes.facts import is_fact, with_facts
+from smartgw.changes.references import upstream_apps
+from smartgw.rollouts.core.pieces import HEAD, piece_key
+from smartgw.rollouts.core.progress import RolloutState
+from smartgw.rollouts.rollout import (
+    MAX_ACTIVE,
+    MAX_KEPT,
+    Pinned,
+    Rollout,
+    pieces_of,
+    rollouts_in,
+    under_way,
+)
+from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
+from smartgw.state.domain_records import DomainClaim
+from smartgw.state.durable import ChangeRefused, NameTaken
+from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
+from smartgw.state.rule_records import PLATFORM, RulesHead, ruled_app
+
+_WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
+
+
+@contextmanager
+def written_by(rollout_id: str = "") -> Iterator[None]:
+    """Mark the writes of a block as those of a rollout. A new one has no id yet."""
+    token = _WRITER.set(rollout_id)
+    try:
+        yield
+    finally:
+        _WRITER.reset(token)
+
+
+def split(desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
+    """Return the facts of a change, which are in force at once, and what is left to roll out."""
+    change = desired.differing(change)
+    facts = {
+        key: record if is_fact(key) else _with_facts(desired.record(key), record)
+        for key, record in change.items()
+    }
+    rest = {key: record for key, record in change.items() if record != facts[key]}
+    return {key: record for key, record in facts.items() if record != desired.record(key)}, rest
+
+
+def _with_facts(old: Record | None, new: Record | None) -> Record | None:
+    """The tenant counts as a fact here, because it decides whose keys may call."""
+    found = with_facts(old, new)
+    if not isinstance(found, App) or not isinstance(new, App):
+        return found
+    # A new app that is closed gets a record at once. Its default label may be another app's.
+    return replace(found, tenant=new.tenant, label=new.label if old is None else found.label)
+
+
+def next_id(desired: Desired) -> str:
+    """Return the id for a new rollout."""
+    number = desired.generation + 1
+    while piece_key(f"r-{number}", HEAD) in desired.records:
+        number += 1
+    return f"r-{number}"
+
+
+def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateChange:
+    """Return the records that begin a rollout. Raises ChangeRefused, NameTaken."""
+    new, others = Pinned(change), {other.id for other, _ in under_way(desired)}
+    if len(others) >= MAX_ACTIVE:
+        message = f"{MAX_ACTIVE} rollouts are under way; complete or abort one of them first"
+        raise ChangeRefused("too_many_rollouts", message)
+    check_pins(desired, change)
+    for other, pinned in _pinning(desired):
+        for app_id in new.apps & pinned.apps:
+            # A request has one side, for the record of its app and for its rules.
+            raise _in_rollout(app_key(app_id), other.id)
+    for name in new.names:
+        for holder in {*desired.claimants(name)} - change.keys():
+            raise NameTaken(name, app_of_claim(holder))
+    oldest = [one.id for one in rollouts_in(desired)[MAX_KEPT - 1 :] if one.id not in others]
+    return {
+        **dict.fromkeys(piece_key(rollout_id, HEAD) for rollout_id in oldest),
+        **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},
+    }
+
+
+def check_pins(desired: Desired, change: StateChange) -> None:
+    """Raise ChangeRefused or NameTaken if a change is in the way of a rollout."""
+    for rollout, pinned in _pinning(desired):
+        if rollout.id == _WRITER.get():
+            continue
+        for key, record in change.items():
+            if _disturbs(desired, pinned, key, record):
+                raise _in_rollout(key, rollout.id)
+            for name in claims_of(record):
+                if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
+                    raise NameTaken(name, app_of_claim(holder))
+        if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
+            for app_id in deleted.intersection(_pointed_at(desired, change)):
+                raise _in_rollout(app_key(str(app_id)), rollout.id)
+
+
+def check_required(desired: Desired, change: StateChange, kinds: Collection[str]) -> None:
+    """Raise ChangeRefused for a plain write of `apps`, `rules` or `plugins`, if among `kinds`."""
+    if not kinds or _WRITER.get() is not None:
+        return
+    for key, record in change.items():
+        kind = "plugins" if ruled_app(key) == PLATFORM else kind_of(key)
+        if kind in kinds and with_facts(desired.record(key), record) != record:
+            message = f"{kind} change by rollouts only here; use smartgw apply --rollout canary"
+            raise ChangeRefused("needs_rollout", f"{subject_of(key)}: {message}")
+
+
+def _pinning(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
+    for rollout, pinned in under_way(desired):
+        if rollout.progress.state is not RolloutState.ROLLED_BACK:
+            yield rollout, pinned
+
+
+def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None) -> bool:
+    """Return whether a write changes more than facts of a pinned record, or takes an app away."""
+    before = desired.record(key)
+    if key in pinned.change and with_facts(before, record) != record:
+        return True
+    needed = before or pinned.change.get(key)
+    if not isinstance(needed, App) or needed.app_id not in pinned.needs:
+        return False
+    return not isinstance(record, App) or record.tenant != needed.tenant
+
+
+def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
+    """Yield the apps without which the records of a change would dangle."""
+    after, _ = desired.after(change)
+    for record in change.values():
+        if isinstance(record, DomainClaim | RulesHead):
+            yield record.app_id
+        if isinstance(record, RulesHead):
+            yield from upstream_apps(after.rules(record.app_id) or b"").values()
+
+
+def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
+    message = (
+        f"{subject_of(key)}: pinned by the rollout {rollout_id}; "
+        f"wait for its end, or run: smartgw rollout {rollout_id} abort"
+    )
+    return ChangeRefused("in_rollout", message, {"rollout": rollout_id})
