@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from tests.budget_checks import BUDGETS
 from tests.change_checks import CHANGES
 from tests.checks import Check, drill, pytest, run, show
+from tests.dns_checks import SECONDARIES
 from tests.rollout_checks import ROLLOUTS
 from tests.route_checks import ROUTES
 from tests.tunnel_checks import TUNNELS
@@ -681,6 +682,7 @@ CHECKS = (
     ),
     *BUDGETS,
     *ROLLOUTS,
+    *SECONDARIES,
     *ROUTES,
     *CHANGES,
     *TUNNELS,

@@ -18,7 +18,7 @@ from tests.bench.measure import Pace
 from tests.bench.rig import Cores
 from tests.bench.stats import Row
 
-REPEATED, FRESH = CASES
+REPEATED, FRESH, _, SIGNED = CASES
 DNSPERF = """\
 Statistics:
 
@@ -80,11 +80,11 @@ def test_ratios_are_against_bind_and_knot() -> None:
 @pytest.mark.parametrize(
     ("names", "cases", "servers", "http"),
     [
-        ([], {"dns-repeated", "dns-wildcard"}, 5, True),
-        (["dns-*"], {"dns-repeated", "dns-wildcard"}, 5, False),
+        ([], {case.name for case in CASES}, 5, True),
+        (["dns-*"], {case.name for case in CASES}, 5, False),
         (["dns-wildcard", "bind", "smartgw"], {"dns-wildcard"}, 2, False),
         (["get-1k-c1"], set(), 5, True),
-        (["caddy"], {"dns-repeated", "dns-wildcard"}, 0, True),
+        (["caddy"], {case.name for case in CASES}, 0, True),
     ],
 )
 def test_names_choose_cases_and_servers(
@@ -117,9 +117,9 @@ def test_ours_is_measured(tmp_path: Path) -> None:
     (ours,) = (server for server in SERVERS if server.name == "smartgw")
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60
-    rows, skipped = dns_stage.measured(tmp_path, cores, CASES, [ours], pace, deadline)
+    rows, skipped = dns_stage.measured(tmp_path, cores, (REPEATED, SIGNED), [ours], pace, deadline)
     assert skipped == {}
     assert [(row.case, row.proxy, row.errors) for row in rows] == [
-        (case.name, "smartgw", 0) for case in CASES
+        (case.name, "smartgw", 0) for case in (REPEATED, SIGNED)
     ]
     assert all(row.cpu_us is not None and row.cpu_us > 0 for row in rows)

@@ -99,6 +99,8 @@ class ZoneKeys:
         else:
             before = await self.check_end(origin)
         await self._store.put_signing(origin, before, None)
+        if before is not None:
+            await self.set_ds(origin, None)  # another gateway may have set it meanwhile
 
     async def check_end(self, origin: bytes, *, store: bool = True) -> Signing | None:
         """Check that no resolver expects signatures of a zone. Return the checked state.
@@ -146,6 +148,12 @@ class ZoneKeys:
         if after is not before.zone:
             await self._store.put(before, after, {origin, after.origin})
         return after is not before.zone
+
+    def lacks_ds(self, origin: bytes) -> bool:
+        """Return whether a parent of ours delegates a zone without a DS."""
+        above = own_parent(self._zones.catalog, origin)
+        entry = None if above is None else above.entries.get(origin)
+        return entry is not None and entry.get(NS) is not None and entry.get(DS) is None
 
     def needs_sealing(self, signing: Signing) -> bool:
         """Return whether a key is sealed by a vault key that all gateways have replaced (9.4)."""

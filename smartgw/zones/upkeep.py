@@ -20,6 +20,7 @@ _TICK: Final = 1.0
 _WAITING, _AT_REST = 300.0, 3_600.0
 """Longest time between two looks at a parent: while a change of the DS is expected, and else."""
 _AT_ONCE: Final = 16
+_A_TURN: Final = 100
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ class SigningUpkeep:
         self._keys = keys
         self._looks: dict[bytes, tuple[float, float]] = {}
         self._stepping: dict[bytes, asyncio.Task[None]] = {}
+        self._written = False
         self._log = RateLimitedLogger(600.0, _log)
         self._task = asyncio.create_task(self._run(), name="signed zones")
 
@@ -47,6 +49,7 @@ class SigningUpkeep:
 
     def follow(self, origin: bytes, zone: Zone | None) -> None:
         """Take the version of a zone in force, or None for a deleted one."""
+        self._written = True
         before = self.zones.pop(origin, None)
         if not isinstance(zone, SignedZone):
             self._looks.pop(origin, None)
@@ -72,6 +75,8 @@ class SigningUpkeep:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(_TICK)
+            if self._written:
+                await self._restore_ds()
             now = self._keys.wall()
             # A look far ahead was planned before the clock was set back.
             due = [key for key, (at, _) in self._looks.items() if not 0 < at - now <= _AT_REST]
@@ -81,6 +86,15 @@ class SigningUpkeep:
                 if origin in self.zones and origin not in self._stepping:
                     self._plan(origin)
                     self._stepping[origin] = asyncio.create_task(self._step(origin), name="dnssec")
+
+    async def _restore_ds(self) -> None:
+        """Look soon at the zones whose DS has left a parent of ours, such as by an import."""
+        self._written = False
+        for number, zone in enumerate([*self.zones.values()], 1):
+            if zone.signing.wanted is not None and self._keys.lacks_ds(zone.origin):
+                self.hasten(zone.origin)
+            if not number % _A_TURN:
+                await asyncio.sleep(0)
 
     def _plan(self, origin: bytes) -> None:
         signing, now = self.zones[origin].signing, self._keys.wall()

@@ -58,7 +58,8 @@ EPILOG = f"""\
 names are cases, proxies or DNS servers, patterns allowed; without any, all are measured.
 cases:   {" ".join(NAMES[:5])}
          {" ".join(NAMES[5:])}
-         {" ".join(DNS_NAMES)} {LIMITER}
+         {" ".join(DNS_NAMES)}
+         {LIMITER}
 proxies: {" ".join(proxy.name for proxy in PROXIES)}
 servers: {" ".join(server.name for server in dns_stage.SERVERS)}
 

@@ -1,4 +1,4 @@
-"""Our wire server as the gateway runs it, alone: `python tests/bench/dns_ours.py PORT ZONE`.
+"""Our wire server, without a gateway: `python tests/bench/dns_ours.py PORT ZONE SIGNED`.
 
 Rates are counted as usual, and let a benchmark's one client through.
 """
@@ -11,6 +11,9 @@ from pathlib import Path
 
 import uvloop
 
+from smartgw_dns.dnssec.signed_zone import SignedZone, sign
+from smartgw_dns.dnssec.signer import generate
+from smartgw_dns.dnssec.signing import DAY, Signing, ZoneKey
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import Server, bind
 from smartgw_dns.zones import master
@@ -19,14 +22,21 @@ from smartgw_dns.zones.catalog import Catalog
 RATE = 1_000_000_000
 
 
-async def main(port: int, zone: str) -> None:
-    """Serve a zone, the text of its master file, until the process is ended."""
+def signed(text: str) -> SignedZone:
+    """Sign a master file with a new key."""
+    dnskey, private = generate()
+    signing = Signing((ZoneKey(dnskey, "", 1),), int(time.time()), DAY)
+    return sign(master.read(text), signing, lambda _: private)
+
+
+async def main(port: int, zone: str, to_sign: str) -> None:
+    """Serve two master files, the second one signed, until the process is ended."""
     responder = Responder(secrets.token_bytes(32), RATE, time.time)
-    responder.catalog = Catalog.of([master.read(zone)])
+    responder.catalog = Catalog.of([master.read(zone), signed(to_sign)])
     server = Server(responder, [bind("127.0.0.1", port)])
     await server.start()
     await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    uvloop.run(main(int(sys.argv[1]), Path(sys.argv[2]).read_text()))
+    uvloop.run(main(int(sys.argv[1]), *(Path(path).read_text() for path in sys.argv[2:])))

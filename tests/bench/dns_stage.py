@@ -14,8 +14,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from smartgw_dns.zones import master
 from tests.bench import proc, stats
 from tests.bench.cases import BASE_DOMAIN
+from tests.bench.dns_ours import signed
 from tests.bench.load import LoadFailed
 from tests.bench.measure import Pace, say
 from tests.bench.rig import Cores, on_core
@@ -37,6 +39,8 @@ ns2 IN A 192.0.2.2
 * IN A 192.0.2.80
 * IN AAAA 2001:db8::80
 """
+_SIGNED_DOMAIN = f"x{BASE_DOMAIN[1:]}"
+_TO_SIGN = _ZONE.replace(BASE_DOMAIN, _SIGNED_DOMAIN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,16 +48,20 @@ class DnsCase:
     """Which questions are sent: type A, with EDNS, by 8 clients with 100 outstanding in all.
 
     `fresh`: each name is asked for once; else 100 names are asked for again and again.
+    `signed`: they have the DO bit, and go to a signed copy of the zone.
     """
 
     name: str
     what: str
     fresh: bool
+    signed: bool = False
 
 
 CASES = (
     DnsCase("dns-repeated", f"{_APPS} hostnames of apps, asked for again and again", fresh=False),
     DnsCase("dns-wildcard", "names under the app wildcard, each asked for once", fresh=True),
+    DnsCase("dns-repeated-signed", "the same hostnames, signed", fresh=False, signed=True),
+    DnsCase("dns-wildcard-signed", "the same names, signed", fresh=True, signed=True),
 )
 
 
@@ -61,9 +69,15 @@ class Ours(Authoritative):
     """Our wire server."""
 
     def command(self) -> list[str]:
-        (path,) = self.zones.values()
+        path, _ = self.zones.values()
         script = Path(__file__).with_name("dns_ours.py")
-        return [sys.executable, str(script), str(self.port), str(path)]
+        return [
+            sys.executable,
+            str(script),
+            str(self.port),
+            str(path),
+            self.write("to-sign", _TO_SIGN),
+        ]
 
 
 class CachingPdns(Pdns):
@@ -124,6 +138,7 @@ def command(case: DnsCase, port: int, seconds: int, questions: Path) -> list[str
     return [
         *("dnsperf", "-s", "127.0.0.1", "-p", str(port), "-d", str(questions)),
         *("-l", str(seconds), "-c", str(_CLIENTS), "-q", str(_OUTSTANDING), "-T", "1", "-e"),
+        *(("-D",) if case.signed else ()),
         # Once through the file: what is in it is not asked for again.
         *(("-n", "1") if case.fresh else ()),
     ]
@@ -133,7 +148,8 @@ def questions(case: DnsCase, seconds: int, turn: int) -> Iterator[str]:
     """The lines that dnsperf asks; no two turns have a name of a fresh case in common."""
     count = _MOST_RATE * seconds if case.fresh else _APPS
     head = f"t{turn:x}-" if case.fresh else "app-"
-    return (f"{head}{number:x}.{BASE_DOMAIN} A\n" for number in range(count))
+    domain = _SIGNED_DOMAIN if case.signed else BASE_DOMAIN
+    return (f"{head}{number:x}.{domain} A\n" for number in range(count))
 
 
 class Stage:
@@ -149,8 +165,9 @@ class Stage:
         self.skipped: dict[str, str] = {}
 
     def __enter__(self) -> "Stage":
+        with_signatures = "".join(master.write(signed(_TO_SIGN)))
         for server in self._servers:
-            made = server.make({f"{BASE_DOMAIN}.": _ZONE})
+            made = server.make({f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures})
             try:
                 with on_core(self._cores.proxy):
                     self.running[server.name] = self._stack.enter_context(made)
@@ -166,6 +183,8 @@ class Stage:
     def rounds(self, case: DnsCase, pace: Pace, deadline: float) -> list[Row]:
         """Measure all servers in a case, round after round, as measure.rounds does."""
         samples: dict[str, list[Sample]] = {name: [] for name in self.running}
+        if case.signed:
+            samples.pop("powerdns", None)  # from files alone, it gives no signatures
         for number in range(pace.rounds):
             if number and time.monotonic() > deadline:
                 say(f"{case.name}: time is over after {number} rounds of {pace.rounds}")

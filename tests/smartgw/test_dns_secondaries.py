@@ -80,6 +80,7 @@ def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
     assert ask(rig.ports[0], CATALOG, "SOA").rcode() == dns.rcode.REFUSED
     rig.call("DELETE", "later.test.")
     rig.settled("later.test.")
+    wait_until(lambda: rig.metric("smartgw_dns_secondary_lag_seconds") == [0, 0])
 
 
 def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:

@@ -163,6 +163,10 @@ class Notifier:
         if zone is None or self.copies.get(origin) is not copy:
             return
         serial = copy.serial = None if isinstance(answer, str) else serial_in(answer)
+        if serial is None and origin == self.secondary.catalog:
+            # Knot answers no query for a catalog zone. Its members show whether it has arrived.
+            await self._notify(origin, copy)
+            serial = None if copy.fault else wanted
         ahead = serial is not None and is_higher(serial, zone.serial)
         if serial is not None and not ahead:
             if not is_higher(copy.wanted, serial):
@@ -179,7 +183,7 @@ class Notifier:
         self._plan(origin, copy, began + copy.pause - time.monotonic())
         if ahead:
             copy.fault = "has a higher serial than ours"
-        else:
+        elif serial is not None or origin != self.secondary.catalog:
             await self._notify(origin, copy)
 
     async def _notify(self, origin: bytes, copy: ZoneCopy) -> None:

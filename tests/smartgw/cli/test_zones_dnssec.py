@@ -73,6 +73,8 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
     assert "has not ended" in await zones("roll a.z", 1)
     await reach("anchored")
     assert await zones("show z --type DS") == f"a.z. 300 DS {new['ds']}"
+    await zones("delete z a DS")
+    await until(lambda: not keys.lacks_ds(CHILD))
     assert f"this gateway {new['key_tag']} ok" in await zones("check a.z", 1)
     await zones("unsign a.z --when-safe")
     assert "CDS 0 0 0 00" in await zones("export a.z --signed")
