@@ -1,7 +1,7 @@
-"""Compiles modules with mypyc and loads the result.
+"""Lists the modules that mypyc compiles, and loads the result.
 
 A compiled module is used only if it matches the present source. Otherwise Python runs the source,
-which is slower. `smartgw compile` creates the compiled modules.
+which is slower. Wheels bring the compiled modules, and `smartgw compile` creates them.
 """
 
 import hashlib
@@ -129,10 +129,13 @@ def sources() -> dict[str, Path]:
 
 def place() -> Path:
     """Return the folder of the compiled modules for the present source and Python version."""
-    digest = hashlib.sha256(f"{sys.version} {sysconfig.get_platform()}".encode())
+    # The suffix names the ABI, which all builds of one Python version share.
+    digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     for module, path in sources().items():
         digest.update(f"\0{module}\0".encode() + path.read_bytes())
-    return Path(sysconfig.get_path("platlib")) / LIBRARY / digest.hexdigest()[:16]
+    folder = Path(LIBRARY, digest.hexdigest()[:16])
+    of_wheel = _ROOTS[0] / folder
+    return of_wheel if of_wheel.is_dir() else sysconfig.get_path("platlib") / folder
 
 
 def install() -> bool:

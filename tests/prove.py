@@ -13,6 +13,7 @@ from tests.budget_checks import BUDGETS
 from tests.change_checks import CHANGES
 from tests.checks import Check, drill, pytest, run, show
 from tests.dns_checks import SECONDARIES
+from tests.release_checks import RELEASES
 from tests.rollout_checks import ROLLOUTS
 from tests.route_checks import ROUTES
 from tests.tunnel_checks import TUNNELS
@@ -660,7 +661,7 @@ CHECKS = (
     Check(
         "image",
         "The image is built, serves without root and with a read-only file system, and is at most "
-        "150 MiB above its base. Needs root, buildah and mmdebstrap.",
+        "150 MiB, without a shell. Needs root, buildah and mmdebstrap.",
         drill("image"),
     ),
     Check(
@@ -683,6 +684,7 @@ CHECKS = (
     *BUDGETS,
     *ROLLOUTS,
     *SECONDARIES,
+    *RELEASES,
     *ROUTES,
     *CHANGES,
     *TUNNELS,

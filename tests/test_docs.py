@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 
+from infra.release import __main__ as release
 from smartgw import readiness
 from smartgw.api.changes.document import read_document
 from smartgw.api.forms.changes import ChangeWrite
@@ -50,13 +51,14 @@ from tests.gateway import wait_until
 from tests.servers import PATIENCE, die_with, find_binary, free_port
 
 REPO = Path(__file__).parents[1]
-PAGES = [REPO / "README.md", REPO / "CHANGELOG.md", *tracked(REPO / "docs", ".md")]
+PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
+PAGES += tracked(REPO / "docs", ".md")
 RUN = (REPO / "run").read_text()
 # Names of files that look like settings.
 FILES = {"identity.seed"}
 # Programs of the system that pages may show.
 SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
-SYSTEM |= {"gunicorn", "node", "sh", "ssh"}
+SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum"}
 
 
 def read(page: str) -> str:
@@ -274,15 +276,17 @@ def check_run(argv: list[str]) -> None:
     elif name == "python":
         place = rest[1].replace(".", "/") + ".py" if rest[0] == "-m" else rest[0]
         assert (REPO / place).exists()
+    elif name == "release":
+        release._parser().parse_args(rest)
     else:
         assert f'"{name}": [' in RUN
 
 
 def check_pip(argv: list[str]) -> None:
-    """What is installed is this folder, with extras that it has."""
+    """What is installed is this folder or a wheel in it, with extras that it has."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
     assert argv[0] == "install"
-    found = re.fullmatch(r"\.(?:\[([\w,]+)\])?", argv[1])
+    found = re.fullmatch(r"(?:\.|\$\(ls \./\S+\.whl\))(?:\[([\w,]+)\])?", argv[1])
     assert found is not None
     assert set((found[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
 
@@ -302,12 +306,12 @@ def test_inline_commands_exist() -> None:
         for command in re.findall(r"`((?:\./run|smartgw|python -m) [^`]+)`", path.read_text()):
             name = command.split()[2 if command.startswith("python") else 1]
             if command.startswith("smartgw"):
-                assert name in {*COMMANDS, "COMMAND", "X"}, f"{path.name}: {command}"
+                assert name in {*COMMANDS, "--version", "COMMAND", "X"}, f"{path.name}: {command}"
             elif command.startswith("./run"):
                 assert (
                     name in {"demo", "smartgw", "python", "COMMAND", "X"} or f'"{name}": [' in RUN
                 ), command
-            else:
+            elif name != "build":
                 place = name.replace(".", "/")
                 assert any((REPO / f"{place}{end}").exists() for end in (".py", "/__main__.py"))
 
@@ -502,12 +506,14 @@ def test_files_that_are_named_exist() -> None:
 class Terminal:
     """A folder in which lines of pages are typed, with `sh`; `ports`: the real one of each."""
 
+    python = sys.executable
+    """Whose environment has the programs."""
+
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.ports: dict[str, str] = {}
         self.env = dict(os.environ)
         self.children: list[subprocess.Popen[str]] = []
-        (folder / "docs").symlink_to(REPO / "docs")
 
     def real(self, text: str) -> str:
         """A text of a page with the real ports."""
@@ -519,7 +525,7 @@ class Terminal:
         """Run a line of a page, its ports replaced; exit code and output, 0 in the background."""
         line = self.real(line)
         background = line.rstrip().endswith("&")
-        bin = os.path.dirname(sys.executable)
+        bin = os.path.dirname(self.python)
         child = subprocess.Popen(
             ["sh", "-c", "exec " + line.rstrip().removesuffix("&") if background else line],
             cwd=self.folder,
@@ -556,9 +562,10 @@ class Demo(Terminal):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         parent = os.getpid()
-        argv = [sys.executable, "-m", "smartgw", "demo", "--port", "0", "--dir", f"{folder}/.demo"]
+        argv = [self.python, "-m", "smartgw", "demo", "--port", "0", "--dir", f"{folder}/.demo"]
         self.process = subprocess.Popen(
             argv,
+            cwd=folder,
             stdout=subprocess.PIPE,
             text=True,
             start_new_session=True,
@@ -571,7 +578,6 @@ class Demo(Terminal):
         self.cluster, second, _ = json.loads((folder / ".demo/demo.json").read_bytes())["clusters"]
         (folder / "run").write_text('#!/bin/sh\nexec "$@"\n')
         (folder / "run").chmod(0o755)
-        (folder / "infra").symlink_to(REPO / "infra")
         self.ports = {
             "8080": self.cluster["http"].rpartition(":")[2],
             "8081": second["http"].rpartition(":")[2],
@@ -590,6 +596,8 @@ class Demo(Terminal):
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     running = Demo(tmp_path_factory.mktemp("clone"))
+    for name in ("docs", "infra"):
+        (running.folder / name).symlink_to(REPO / name)
     yield running
     running.stop()
 
@@ -613,7 +621,7 @@ def test_the_tour_of_the_readme_works(demo: Demo) -> None:
         ("smartgw page", r"http://127\.0\.0\.1:\d+/#code="),
         ("smartgw explain", r"shop"),
         ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),
-        ("infra/rules/canary.toml", r"in force"),
+        (".demo/canary.toml", r"in force"),
         ("beta=1", r'"method": ?"GET"'),
         ("rules shop --remove", r"no rules"),
         ("wiki", r'"host_id": ?"laptop"'),

@@ -124,16 +124,12 @@ def test_the_image_is_made_of_files_that_exist() -> None:
     assert "pyproject.toml" in names
 
 
-def test_the_images_constraints_are_the_locks_versions() -> None:
-    """Layout: the sed of the Dockerfile leaves one pin a line, and nothing else."""
-    dockerfile = (INFRA / "docker/Dockerfile").read_text()
-    found = re.search(r"^RUN (sed .+) requirements-dev.lock > constraints.txt", dockerfile, re.M)
-    assert found is not None
-    argv = [*shlex.split(found[1]), "requirements-dev.lock"]
-    made = subprocess.run(argv, cwd=REPO, capture_output=True, text=True, check=True).stdout
-    lines = [line for line in made.splitlines() if line.strip()]
-    assert len(lines) > 20
-    assert [line for line in lines if not re.match(r"[a-z0-9-]+==\S+( ;.*)?$", line)] == []
+def test_the_image_takes_no_package_without_its_hash() -> None:
+    """17.34: pip checks the hashes of a lock file, or asks no index."""
+    dockerfile = (INFRA / "docker/Dockerfile").read_text().replace("\\\n", "")
+    calls = re.findall(r"/pip [^&\n]+", dockerfile)
+    assert calls
+    assert [call for call in calls if not re.search("--require-hashes|--no-index", call)] == []
 
 
 def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:

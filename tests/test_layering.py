@@ -86,7 +86,7 @@ DOES_IO = {
     "smartgw.peers.sources",
     "smartgw.peers.certificate",
     "smartgw.peers.whereabouts",
-    "smartgw.native",
+    *("smartgw.installation", "smartgw.native"),
     "smartgw.plugins.interpreter",
     *("smartgw.probes.core.answer", "smartgw.probes.look", "smartgw.probes.service"),
     *("smartgw.rollouts.leader", "smartgw.rollouts.lease"),

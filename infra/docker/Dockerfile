@@ -3,29 +3,48 @@
 #
 # It runs as an ordinary user, and with a read-only root file system: only /tmp has to be writable,
 # and the folder of state.dir. `./run prove image` builds it and tries that.
-FROM python:3.11-slim AS build
+#
+# BASE builds the image, which itself starts from nothing. `./run release build --image BASE` names
+# it by digest. By hand: --build-arg BASE=debian@sha256:DIGEST
+ARG BASE=debian:bookworm-slim
+FROM $BASE AS build
+COPY infra/docker/system.sh /
+RUN apt-get update \
+ && apt-get install -y --no-install-recommends gcc libc6-dev python3-dev python3-venv \
+ && /system.sh /image
+
 WORKDIR /src
-COPY pyproject.toml requirements-dev.lock README.md LICENSE ./
+COPY requirements.lock ./
+COPY infra/release infra/release
+# Whatever comes from an index comes here, by its hash.
+RUN python3.11 -m venv /tools \
+ && /tools/bin/pip install --no-deps --require-hashes -r infra/release/requirements.lock \
+ && /tools/bin/pip wheel --no-deps --require-hashes -r requirements.lock -w /wheels
+
+COPY pyproject.toml README.md LICENSE ./
 COPY smartgw smartgw
 COPY hosts hosts
 COPY dns dns
 COPY certs certs
-# The lock's versions without its development tools. pip takes no hashes in constraints.
-RUN sed -e 's/ *\\$//' -e '/^ *--hash/d' -e '/^ *#/d' requirements-dev.lock > constraints.txt \
- && python -m venv /opt/smartgw \
- && /opt/smartgw/bin/pip install --no-cache-dir -c constraints.txt '.[gateway]'
-# The data path as machine code. What makes it stays here, and so does pip.
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
- && /opt/smartgw/bin/pip install --no-cache-dir -c constraints.txt -t /native mypy setuptools \
- && PYTHONPATH=/native /opt/smartgw/bin/smartgw compile \
- && /opt/smartgw/bin/pip uninstall -y pip
+# With SOURCE_DATE_EPOCH, bytecode stays valid when a copy changes the times of files.
+RUN SMARTGW_COMPILE=1 /tools/bin/python -m build --wheel --no-isolation -o /wheels \
+ && python3.11 -m venv --without-pip /opt/smartgw \
+ && SOURCE_DATE_EPOCH=1 /tools/bin/pip --python /opt/smartgw/bin/python install \
+      --no-index --find-links /wheels 'smart-gateway[gateway]' \
+ && install -D -m 644 -t /image/usr/share/smartgw requirements.lock \
+ && /opt/smartgw/bin/python -I infra/release/components.py /image \
+      > /image/usr/share/smartgw/components.cdx.json
 
-FROM python:3.11-slim
+FROM scratch
+ARG BASE
+LABEL org.opencontainers.image.title="Smart Gateway" \
+      org.opencontainers.image.licenses="Apache-2.0" \
+      smartgw.builder="$BASE"
+COPY --from=build /image /
 COPY --from=build /opt/smartgw /opt/smartgw
-RUN useradd --system --uid 10001 --home-dir /var/lib/smartgw --create-home smartgw
 # A number, so that Kubernetes can tell that it is not root.
 USER 10001
-ENV PATH=/opt/smartgw/bin:$PATH
+ENV PATH=/opt/smartgw/bin LANG=C.UTF-8
 EXPOSE 8080 9080
 # Longer than processes.unready_wait and processes.drain together is needed to end in order:
 # docker stop --time 45

@@ -9,11 +9,11 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
-from importlib.metadata import version
 from typing import Any, Protocol, cast
 
 from smartgw.cli.layout import complain
 from smartgw.cli.parser import Action, Argument, Parser
+from smartgw.installation.extras import install_command
 
 # Each command and the extras of the distribution that it needs beyond a plain install.
 COMMANDS = {
@@ -54,6 +54,7 @@ COMMANDS = {
     "worker": "gateway",
     "compile": "native",
     "completion": "terminal",
+    "version": "",
 }
 
 DESCRIPTION = "Routes browser traffic by hostname to hosts that announced and proved themselves."
@@ -89,6 +90,8 @@ def main(argv: Sequence[str]) -> int:
     if not argv:
         _parser(None).print_help(sys.stderr)
         raise SystemExit(2)
+    if argv[0] == "--version":
+        argv = ["version", *argv[1:]]
     wanted = next((argument for argument in argv if not argument.startswith("-")), None)
     try:
         args = _parser(wanted).parse_args(argv)
@@ -96,7 +99,8 @@ def main(argv: Sequence[str]) -> int:
     except ModuleNotFoundError as error:
         if not _foreign(error):
             raise
-        complain(f"smartgw {wanted}", _remedy(wanted or "", error))
+        remedy = install_command(_extras(wanted or ""))
+        complain(f"smartgw {wanted}", f"needs {error.name}; run: {remedy}")
     except CommandError as error:
         complain(f"smartgw {wanted}", str(error))
     except UnicodeEncodeError as error:
@@ -121,9 +125,7 @@ def _parser(wanted: str | None) -> Parser:
 def make_parser(wanted: Collection[str]) -> Parser:
     """Return the parser with the options of the wanted commands, or with the help of all."""
     parser = Parser("smartgw", description=DESCRIPTION, epilog=EXAMPLES)
-    parser.add_argument(
-        "--version", action="version", version=f"smartgw {version('smart-gateway')}"
-    )
+    parser.add_argument("--version", action="store_true", help="show version, source and build")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name in COMMANDS:
         if name in wanted:
@@ -171,13 +173,12 @@ def _help(name: str) -> str:
     except ModuleNotFoundError as error:
         if not _foreign(error):
             raise
-        return _remedy(name, error)
+        return f"needs the extra [{_extras(name)}]"
 
 
 def _foreign(error: ModuleNotFoundError) -> bool:
     return not (error.name or "smartgw").startswith("smartgw")
 
 
-def _remedy(name: str, error: ModuleNotFoundError) -> str:
-    extra = COMMANDS.get(name) or "gateway"
-    return f"needs {error.name}; run: pip install 'smart-gateway[{extra}]'"
+def _extras(name: str) -> str:
+    return COMMANDS.get(name) or "gateway"

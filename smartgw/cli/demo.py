@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from importlib import resources
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -247,10 +248,12 @@ class Running:
         }
 
     def tell(self, folder: Path) -> None:
-        """Write demo.json, and the field that opens the demo's model."""
+        """Write demo.json, the field that opens the demo's model, and rules to try."""
         write_private(folder / "demo.json", json.dumps(self.describe(), indent=2) + "\n")
         # For `curl -H @FILE`.
         write_private(folder / "chat.header", f"X-Api-Key: {self.tokens['key']}\n")
+        rules = resources.files("smartgw.demo") / "canary.toml"
+        write_private(folder / rules.name, rules.read_text())
 
     def _child(
         self, cluster: ClusterLayout, name: str, command: Sequence[str], *, imported: bool = False

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from smartgw.cli import CommandError
 from smartgw.cli.host_check import CheckResult, check_app, check_key, tell
 from smartgw.cli.process import cancel_on_signal
+from smartgw.installation.extras import install_command
 from smartgw_hosts import keyfile
 from smartgw_hosts.tunnel.opening import OpeningFault
 from smartgw_hosts.tunnel.tokens import JoinString
@@ -76,9 +77,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         # Late, for it needs the library of HTTP/2, which other hosts do not have.
         from smartgw_hosts.tunnel.agent import TunnelAgent
     except ModuleNotFoundError as error:
-        raise CommandError(
-            f"{error.name} is missing: pip install 'smart-gateway[tunnel]'"
-        ) from None
+        raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
     tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
     apps: list[str] = args.app
     return TunnelAgent(

@@ -10,6 +10,7 @@ from dataclasses import replace
 from smartgw.cli import CommandError
 from smartgw.cli.credentials import TOKEN_VARIABLE
 from smartgw.cli.endpoint import GATEWAY, WHERE, endpoints
+from smartgw.installation.extras import install_command
 
 HELP = "show problems, apps, hosts and events live, on the whole terminal"
 EXAMPLES = f"""\
@@ -30,7 +31,7 @@ def run(args: argparse.Namespace) -> int:
         import textual  # noqa: F401
     except ModuleNotFoundError:
         raise CommandError(
-            "needs textual; run: pip install 'smart-gateway[terminal]', or without it: "
+            f"needs textual; run: {install_command('terminal')}, or without it: "
             "smartgw status --watch"
         ) from None
     from smartgw.cli.top_screen import Top

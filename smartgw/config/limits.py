@@ -90,7 +90,7 @@ class StoreConfig(Section):
         examples=[["valkey://10.0.0.5:6379"]],
         description="Servers of the store that counts for the whole cluster. A cluster with "
         "several gateways needs one. None by default: then one process counts in memory. The "
-        "workers of a gateway share a Valkey that it starts, if `smart-gateway[embedded]` is "
+        "workers of a gateway share a Valkey that it starts, if the extra `embedded` is "
         "installed.",
     )
     kind: Literal["server", "sentinel", "cluster"] = Field(

@@ -37,7 +37,7 @@ _VARIABLE = "SMARTGW_VALKEY_SERVER"
 def find(env: Mapping[str, str] = os.environ) -> str | None:
     """Return the path of valkey-server, or None.
 
-    It is searched in SMARTGW_VALKEY_SERVER, in the package of `smart-gateway[embedded]`, and in
+    It is searched in SMARTGW_VALKEY_SERVER, in the package of the extra `embedded`, and in
     PATH.
     """
     named = env.get(_VARIABLE)
@@ -161,7 +161,7 @@ class OwnStore:
             await process.wait()
 
 
-_REMEDY = "install smart-gateway[embedded], or name a store in store.servers"
+_REMEDY = "install the extra [embedded], or name a store in store.servers"
 _RESTART = "On the machine of {where}: systemctl status valkey-server"
 
 

@@ -1,8 +1,8 @@
 """The image of infra/docker: built, then run as its user with a read-only root file system.
 
-`python -m tests.drills.image [--before COMMIT]`. Two gateways are upgraded from the image of that
-commit, one after the other, and back; without one, the same image takes its place. buildah builds
-it without a container engine, on a base of Debian's Python that stands in for the one that the
+`python -m tests.drills.image [--before ARCHIVE]`. Two gateways are upgraded from the image of that
+release, one after the other, and back; without one, the same image takes its place. buildah builds
+it without a container engine, on a minimal Debian that stands in for the one that the
 Dockerfile names. Needs root, and the Debian packages buildah and mmdebstrap; without them it says
 so and ends with 0.
 """
@@ -21,21 +21,24 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from infra.release import artefacts
+from smartgw.installation import record
 from tests.gateway import Cluster, Gateway
 from tests.generations import QUICK, end
 from tests.servers import Nats
 from tests.stores import BUCKET
 
 REPO = Path(__file__).parents[2]
-DOCKERFILE = REPO / "infra/docker/Dockerfile"
+BASE = "localhost/debian:bookworm-slim"
 PROGRAMS = ("buildah", "mmdebstrap")
 MOST_MIB = 150
-"""What the image may hold beyond its base."""
-PACKAGES = "python3,python3-dev,python3-venv,ca-certificates"
+"""What the image may hold in all."""
+PACKAGES = "ca-certificates"
 INSIDE = """\
 set -e
-root=$0 data=$1 ours=$2 bus=$3 user=$4
-shift 4
+root=$0 data=$1 ours=$2 bus=$3 user=$4 variables=$5
+shift 5
+chroot=$(command -v chroot)
 mount --bind "$root" "$root"
 mount -o remount,bind,ro "$root"
 mount -t proc proc "$root/proc"
@@ -47,12 +50,18 @@ for folder in "$ours" "$bus"; do
   mount -o remount,bind,ro "$root$folder"
 done
 mount --bind "$data" "$root$data"
-exec chroot --userspec="$user:$user" --groups= "$root" "$@"
+exec env --ignore-environment $variables "$chroot" --userspec="$user:$user" --groups= "$root" "$@"
 """
 """Becomes a program in the image: the root file system read-only, /tmp and the state writable."""
 # How this machine gets packages. Nothing of it goes into the image.
 _SOURCES = ("/etc/apt", "/etc/pip.conf", "/etc/ssl/certs", "/usr/share/ca-certificates")
 _VARIABLES = re.compile(r"(PIP|SSL)_|(https?|no)_proxy$", re.IGNORECASE)
+
+
+def _package_sources() -> list[str]:
+    volumes = [f"--volume={path}:{path}:ro" for path in _SOURCES if os.path.exists(path)]
+    variables = [f"--build-arg={name}" for name in os.environ if _VARIABLES.match(name)]
+    return ["--pull-never", *volumes, *variables]
 
 
 class Images:
@@ -65,51 +74,35 @@ class Images:
     def __call__(self, *words: str) -> str:
         """Run a command of buildah and return what it prints."""
         environment = os.environ | {"STORAGE_DRIVER": "vfs", "BUILDAH_ISOLATION": "chroot"}
-        argv = ["buildah", *self._where, *words]
+        more = _package_sources() if words[0] == "build" else []
+        argv = ["buildah", *self._where, words[0], *more, *words[1:]]
         done = subprocess.run(argv, stdout=subprocess.PIPE, text=True, env=environment, cwd=REPO)
         if done.returncode:
-            raise RuntimeError(f"buildah {words[0]} ended with {done.returncode}")
+            raise RuntimeError(f"buildah {words[0]} failed:\n{done.stdout[-2000:]}")
         return done.stdout.strip()
 
     def make_base(self, name: str) -> None:
-        """Make what FROM names: Debian with Python at the place of the official image."""
+        """Make what FROM names, in place of the official image."""
         system = self.folder / "base.tar"
         mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "bookworm"]
         subprocess.run([*mirror, str(system)], check=True)
         made = self("from", "scratch")
         self("add", "--quiet", made, str(system), "/")
-        self("run", made, "ln", "-s", "/usr/bin/python3", "/usr/local/bin/python")
         self("commit", "--quiet", "--rm", made, name)
         system.unlink()
 
-    def build(self, name: str, sources: Path = REPO) -> None:
-        """Build the Dockerfile of these sources."""
-        shared = [path for path in _SOURCES if os.path.exists(path)]
-        options = [part for path in shared for part in ("--volume", f"{path}:{path}:ro")]
-        for variable in filter(_VARIABLES.match, os.environ):
-            options += ["--build-arg", variable]
-        # HEALTHCHECK is a word of Docker's format alone.
-        file = sources / DOCKERFILE.relative_to(REPO)
-        form = ("--format", "docker", "--pull-never", "--file", str(file))
-        self("build", *form, *options, "--tag", name, str(sources))
+    def build(self) -> Path:
+        """Build the image as a release does. Return its archive."""
+        sdist = artefacts.Builder(sys.executable, REPO, self.folder).sdist(REPO, self.folder)
+        name = artefacts.image(self, artefacts.unpack(sdist, self.folder), BASE, "new", self.folder)
+        self("rmi", name)
+        return self.folder / "smartgw-new.image.tar"
 
-    def build_before(self, name: str, commit: str) -> None:
-        """Build the image as it was at a commit."""
-        sources = self.folder / "before"
-        sources.mkdir()
-        command = ("git", "archive", commit)
-        archive = subprocess.run(command, cwd=REPO, check=True, stdout=subprocess.PIPE)
-        subprocess.run(("tar", "-x", "-C", str(sources)), input=archive.stdout, check=True)
-        self.build(name, sources)
-
-    def config(self, name: str) -> dict[str, Any]:
-        """Return what an image says of how it is run."""
-        found: dict[str, Any] = json.loads(self("inspect", "--type", "image", name))
-        return dict(found["Docker"]["config"])
-
-    def root(self, name: str) -> Path:
-        """Return the folder that holds the files of an image."""
-        return Path(self("mount", self("from", "--pull-never", name)))
+    def load(self, archive: Path) -> tuple[Path, dict[str, Any]]:
+        """Return the folder with the files of an image, and what it says of how it is run."""
+        container = self("from", "--quiet", f"docker-archive:{archive}")
+        config = json.loads(self("inspect", container))["Docker"]["config"]
+        return Path(self("mount", container)), config
 
 
 class Contained(Gateway):
@@ -131,7 +124,7 @@ class Contained(Gateway):
         os.chown(self._data, user, user)
         folders = map(str, (root, self._data, self.folder, self.cluster.nats.folder))
         inside = ("unshare", "--mount", "sh", "-c", INSIDE, *folders)
-        self._inside = [*inside, str(user), "env", "--ignore-environment", *image["Env"]]
+        self._inside = [*inside, str(user), " ".join(image["Env"])]
 
     def command(self) -> list[str]:
         return [*self._inside, *self._image["Entrypoint"], "serve", "--config", str(self.config)]
@@ -146,38 +139,51 @@ class Contained(Gateway):
 def main(argv: Sequence[str]) -> int:
     """Build the image and try it; 0 if it is all that docs/operations.md says."""
     parser = argparse.ArgumentParser("image", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--before", metavar="COMMIT", help="upgrade from the image of this commit")
+    parser.add_argument("--before", metavar="ARCHIVE", help="upgrade from this *.image.tar")
     args = parser.parse_args(argv)
     missing = [program for program in PROGRAMS if shutil.which(program) is None]
     if missing or os.geteuid():
         print(f"skipped: needs root and {', '.join(missing) or 'nothing more'}")
         return 0
-    text = DOCKERFILE.read_text()
-    (base,) = {name for name in re.findall(r"^FROM (\S+)", text, re.MULTILINE)}
     folder = Path(tempfile.mkdtemp(prefix="smartgw-image-"))
     images = Images(folder)
     try:
-        images.make_base(base)
-        images.build("smartgw")
-        if args.before is not None:
-            images.build_before("before", args.before)
-        root, image = images.root("smartgw"), images.config("smartgw")
-        name = "smartgw" if args.before is None else "before"
-        before = images.root(name), images.config(name)
-        added = (size(root) - size(images.root(base))) / 2**20
-        compilers = [path.name for path in (root / "usr/bin").glob("*gcc*")]
-        return (
-            serves(root, image) | upgraded(before, (root, image)) | judged(added, compilers, image)
-        )
+        images.make_base(BASE)
+        new = images.load(images.build())
+        before = images.load(Path(args.before).resolve()) if args.before else new
+        return serves(*new) | upgraded(before, new) | recorded(*new) | judged(*new)
     finally:
         images("umount", "--all")
         shutil.rmtree(folder)
 
 
-def judged(added: float, compilers: Sequence[str], image: dict[str, Any]) -> int:
+def recorded(root: Path, image: dict[str, Any]) -> int:
+    """Print what the image tells of its source and components; 0 if that is complete and true."""
+    verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
+    same = (
+        json.loads(artefacts.call("chroot", root, *verify))["source"] == record.of_source().digest
+    )
+    components = json.loads((root / artefacts.COMPONENTS).read_bytes())["components"]
+    licensed = sum(bool(component["licenses"]) for component in components)
+    builder = image["Labels"]["smartgw.builder"]
+    print(f"built by {builder}, from this source: {same}")
+    print(f"{licensed} of {len(components)} components name their licences")
+    return int(not same or licensed < len(components) or "@sha256:" not in builder)
+
+
+def judged(root: Path, image: dict[str, Any]) -> int:
     """Print how large the image is, and what is in it that should not be."""
-    print(f"{added:.0f} MiB above its base, user {image['User']}, compilers: {compilers or 'none'}")
-    return int(added > MOST_MIB or bool(compilers) or not int(image["User"]))
+    mib = size(root) / 2**20
+    tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
+    tools = [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
+    count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+    python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
+    authorities = int(artefacts.call(*python, "-c", count))
+    print(
+        f"{mib:.0f} MiB, user {image['User']}, {authorities} trusted authorities; "
+        f"shells, compilers and installers: {tools or 'none'}"
+    )
+    return int(mib > MOST_MIB or bool(tools) or not int(image["User"]) or not authorities)
 
 
 class Visits:

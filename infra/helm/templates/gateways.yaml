@@ -41,7 +41,13 @@ spec:
         # Files of a Secret can be read by a group, and the gateway refuses such keys.
         - name: keys
           image: {{ .Values.image }}
-          command: [sh, -c, "install -m 600 /secret/* /keys/"]
+          command: [python, -c]
+          args:
+            - |
+              import glob, os, shutil
+              os.umask(0o077)
+              for key in glob.glob("/secret/*"):
+                  shutil.copyfile(key, "/keys/" + os.path.basename(key))
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -51,7 +51,7 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     """11.5: what the light SDK cannot do says what to install, in one line."""
     done = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
     assert done.returncode == 1
-    assert "pip install 'smart-gateway[gateway]'" in done.stderr
+    assert f"pip install -e '{Path(__file__).parents[3]}[gateway]'" in done.stderr
     assert done.stderr.count("\n") == 1
 
 

@@ -69,7 +69,7 @@ def test_without_its_extra(
     monkeypatch.setitem(sys.modules, "textual", None)
     assert cli.main(["top"]) == 1
     said = capsys.readouterr().err
-    assert "smart-gateway[terminal]" in said
+    assert "[terminal]" in said
     assert "smartgw status --watch" in said
 
 

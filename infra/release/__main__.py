@@ -1,0 +1,151 @@
+"""`./run release`: builds a candidate from the last commit, and passes it through the gate.
+
+A candidate's folder is named after the verdict. Only one that has passed has the plain name of its
+version, and no folder replaces another.
+"""
+
+import argparse
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Sequence
+from datetime import date
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from infra.release import artefacts, gate
+from infra.release.artefacts import Builder, call
+from smartgw.installation import record
+
+SUMS, REPORT = "SHA256SUMS", "vulnerabilities.txt"
+EXAMPLES = """\
+examples:
+  ./run release build
+  ./run release build --python python3.11 python3.12 python3.13
+  ./run release build --image debian:bookworm-slim
+  ./run release gate dist/0.1.0-unchecked-1 --database ~/osv
+
+exit codes: 0 passed, 1 refused, unchecked or failed, 2 wrong usage
+"""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run a command and return its exit code."""
+    args = _parser().parse_args(argv)
+    try:
+        today = date.today()
+        accepted = gate.read_accepted(Path(__file__).with_name("accepted.toml").read_text(), today)
+        if args.command == "build":
+            args.folder = build(args.python, args.image, args.out)
+        verify(args.folder)
+        verdict, report = gate.check(args.folder, args.database, accepted, today)
+        print(report, end="")
+        folder = file_away(args.folder, verdict, report)
+    except subprocess.CalledProcessError as error:
+        print(f"{error.stdout or ''}{error.stderr or ''}"[-4000:], file=sys.stderr)
+        print(f"release: failed: {shlex.join(map(str, error.cmd))}", file=sys.stderr)
+        return 1
+    except (OSError, ValueError) as error:
+        print(f"release: {error}", file=sys.stderr)
+        return 1
+    print(f"files and report are in {folder}")
+    if verdict is gate.Verdict.UNCHECKED:
+        print(f"check it later: ./run release gate {folder}")
+    return int(verdict is not gate.Verdict.PASSED)
+
+
+def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
+    """Build all files from the last commit. Return their folder below `dist`."""
+    for program in ("git", *pythons, *(["buildah"] if base else [])):
+        if shutil.which(program) is None:
+            raise FileNotFoundError(f"{program} is not installed, or not on the PATH")
+    if call("git", "-C", record.ROOT, "status", "--porcelain"):
+        _show("leaving out what is not committed")
+    with tempfile.TemporaryDirectory() as name:
+        work = Path(name)
+        clone, out = work / "clone", work / "out"
+        out.mkdir()
+        call("git", "clone", "--quiet", "--shared", record.ROOT, clone)
+        version = tomllib.loads((clone / "pyproject.toml").read_text())["project"]["version"]
+        _show("building the sdist, the plain wheels and the chart")
+        builder = Builder(sys.executable, clone, work)
+        source = artefacts.unpack(builder.sdist(clone, out), work)
+        plain = builder.wheel(source, out)
+        builder.wheel(source / "hosts", out)
+        artefacts.chart(clone, version, out)
+        _show("listing the components")
+        artefacts.components(source, plain, out)
+        for python in pythons:
+            _show(f"compiling the wheel for {call(python, '--version')}, a minute or two")
+            Builder(python, source, work).wheel(source, out, compiled=True)
+        if base:
+            _show("building the image, some minutes")
+            artefacts.image(partial(call, "buildah"), source, base, version, out)
+        (out / SUMS).write_text(record.checksums(record.hash_files(out, out)))
+        dist.mkdir(parents=True, exist_ok=True)
+        return Path(shutil.move(out, _free(dist, f"{version}-{gate.Verdict.UNCHECKED}")))
+
+
+def verify(folder: Path) -> None:
+    """Raise ValueError unless a candidate has just the files that were built."""
+    if not (folder / SUMS).exists():
+        raise ValueError(f"{folder} has no {SUMS}; name a folder that `./run release build` made")
+    built = set((folder / SUMS).read_text().splitlines())
+    found = set(record.checksums(record.hash_files(folder, folder)).splitlines())
+    if changed := {line.partition("  ")[2] for line in built ^ found} - {SUMS, REPORT}:
+        raise ValueError(f"{folder}: not as built: {', '.join(sorted(changed))}")
+
+
+def file_away(folder: Path, verdict: gate.Verdict, report: str) -> Path:
+    """Add the report to earlier ones, and name an unchecked candidate after its verdict."""
+    with (folder / REPORT).open("a") as file:
+        file.write(report)
+    version, unchecked, _ = folder.name.partition(f"-{gate.Verdict.UNCHECKED}-")
+    if not unchecked or verdict is gate.Verdict.UNCHECKED:
+        return folder
+    release = folder.with_name(version)
+    if verdict is gate.Verdict.PASSED and not release.exists():
+        return folder.rename(release)
+    return folder.rename(_free(folder.parent, f"{version}-{verdict}"))
+
+
+def _free(dist: Path, name: str) -> Path:
+    return next(path for number in count(1) if not (path := dist / f"{name}-{number}").exists())
+
+
+def _show(step: str) -> None:
+    print(f"release: {step} ...", file=sys.stderr, flush=True)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "./run release",
+        description="Build a release and check it for known vulnerabilities; see docs/releases.md.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    commands = parser.add_subparsers(dest="command", required=True)
+    builds = commands.add_parser("build", help="build the last commit, then check it")
+    builds.add_argument(
+        "--python",
+        nargs="*",
+        default=[sys.executable],
+        help="compile a wheel for each of these, or for none (default: this one)",
+    )
+    builds.add_argument("--image", metavar="BASE", help="build the image too, with this Debian 12")
+    builds.add_argument("--out", type=Path, default=Path("dist"), help="a folder (default: dist)")
+    checks = commands.add_parser("gate", help="check a candidate, or a release once more")
+    checks.add_argument("folder", type=Path)
+    for command in (builds, checks):
+        command.add_argument(
+            "--database", type=Path, metavar="DIR", help="a local copy of OSV (default: ask OSV)"
+        )
+    return parser
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

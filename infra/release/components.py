@@ -1,0 +1,103 @@
+"""Prints the components of an installation as CycloneDX 1.6, each with its licences.
+
+`python components.py [ROOT]`, run by the Python of that installation. ROOT is the file system of an
+image, whose Debian packages are listed too. The list has no date, so that builds can be repeated.
+"""
+
+import email
+import json
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from smartgw.installation import record
+
+Component = dict[str, Any]
+PROJECT = "smart-gateway"
+
+
+def bill(components: Iterable[Component]) -> dict[str, Any]:
+    """Return the document for this installation."""
+    built = record.of_source()
+    own = {
+        "type": "application",
+        "name": PROJECT,
+        "version": metadata.version(PROJECT),
+        "licenses": _python_licences(metadata.metadata(PROJECT)),
+        "properties": _properties(commit=built.commit, source=built.digest),
+    }
+    return {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "version": 1,
+        "metadata": {"component": own},
+        "components": sorted(components, key=lambda component: component["purl"]),
+    }
+
+
+def python_packages() -> Iterator[Component]:
+    """Yield what is installed beside the project."""
+    for package in metadata.distributions():
+        name = re.sub(r"[-_.]+", "-", package.name).lower()
+        if name != PROJECT:
+            yield _component("pypi", name, package.version, _python_licences(package.metadata))
+
+
+def page_libraries() -> Iterator[Component]:
+    """Yield the JavaScript of others that the operators' page includes."""
+    table = (record.ROOT / "smartgw/api/page/files/README.md").read_text()
+    for name, version, licence in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
+        yield _component("npm", name, version, [{"expression": licence}])
+
+
+def debian_packages(root: Path) -> Iterator[Component]:
+    """Yield the packages of an image. Advisories name their source, so that is a property."""
+    for status in (root / "var/lib/dpkg/status.d").iterdir():
+        control = email.message_from_string(status.read_text())
+        name, version = control["Package"], control["Version"]
+        source, _, other_version = control.get("Source", name).partition(" ")
+        properties = _properties(
+            debian=(root / "etc/debian_version").read_text().partition(".")[0],
+            source_name=source,
+            source_version=other_version.strip("()") or version,
+        )
+        found = _component("deb/debian", name, version, _debian_licences(root, name))
+        yield found | {"properties": properties}
+
+
+def _component(kind: str, name: str, version: str, licences: list[Any]) -> Component:
+    purl = f"pkg:{kind}/{quote(name)}@{quote(version, safe=':')}"
+    return {"type": "library", "name": name, "version": version, "purl": purl, "licenses": licences}
+
+
+def _python_licences(fields: metadata.PackageMetadata) -> list[Any]:
+    if expressions := fields.get_all("License-Expression"):
+        return [{"expression": expressions[0]}]
+    # Some packages have the whole text in `License`.
+    names = [name for name in fields.get_all("License") or () if 0 < len(name) < 80]
+    classifiers = [one for one in fields.get_all("Classifier") or () if one.startswith("License")]
+    return _named(names or [one.rpartition(" :: ")[2] for one in classifiers])
+
+
+def _debian_licences(root: Path, name: str) -> list[Any]:
+    file = f"usr/share/doc/{name}/copyright"
+    text = (root / file).read_text(errors="replace")
+    names = re.findall(r"^License: *(\S.*)", text, re.M) if text.startswith("Format:") else []
+    return _named(names or [f"see /{file}"])
+
+
+def _named(licences: Iterable[str]) -> list[Any]:
+    return [{"license": {"name": name}} for name in sorted(set(licences))]
+
+
+def _properties(**values: str) -> list[dict[str, str]]:
+    return [{"name": f"smartgw:{name}", "value": value} for name, value in values.items()]
+
+
+if __name__ == "__main__":
+    of_image = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
+    print(json.dumps(bill([*python_packages(), *page_libraries(), *of_image]), indent=1))

@@ -1,0 +1,197 @@
+"""Decides whether known vulnerabilities stop a release (contract 17.35).
+
+OSV-Scanner matches components with advisories. To it, a missing or empty database can look like a
+clean result. So each scan includes controls: packages that every database knows as vulnerable.
+"""
+
+import json
+import os
+import subprocess
+import tempfile
+import tomllib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import date
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+HIGH = 7.0
+"""The lowest CVSS score that stops a release. So does an advisory that nobody has rated."""
+RATINGS = {"LOW": 0.1, "MODERATE": 4.0, "MEDIUM": 4.0, "HIGH": HIGH, "CRITICAL": 9.0}
+"""The lowest score of each word, for advisories that give a word."""
+DATABASE_DAYS = 7
+SCAN_SECONDS = 600
+
+
+class Package(NamedTuple):
+    """A component as advisories name it."""
+
+    ecosystem: str
+    name: str
+    version: str
+
+
+CONTROLS = {
+    "PyPI": Package("PyPI", "pyyaml", "5.3.1"),  # CVE-2020-14343
+    "npm": Package("npm", "lodash", "4.17.20"),  # CVE-2021-23337
+    "Debian:12": Package("Debian:12", "glibc", "2.36-9"),  # CVE-2023-4911
+}
+
+
+class Verdict(StrEnum):
+    """Only `passed` is a release."""
+
+    PASSED = "passed"
+    REFUSED = "refused"
+    UNCHECKED = "unchecked"
+
+
+class Unchecked(Exception):
+    """The scan says nothing about some components. The message tells why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One vulnerability of a package, with all its ids. `accepted`: why it does no harm."""
+
+    package: Package
+    ids: tuple[str, ...]
+    score: float | None
+    accepted: str | None
+
+    @property
+    def stops(self) -> bool:
+        return not self.accepted and (self.score is None or self.score >= HIGH)
+
+    def __str__(self) -> str:
+        rating = "not rated" if self.score is None else f"score {self.score}"
+        line = f"{self.package.name} {self.package.version}: {', '.join(self.ids)}, {rating}"
+        reason = f"; accepted: {self.accepted}" if self.accepted else ""
+        return f"{'STOPS' if self.stops else 'noted'}  {line}{reason}"
+
+
+def check(
+    folder: Path, database: Path | None, accepted: Mapping[str, str], today: date
+) -> tuple[Verdict, str]:
+    """Return verdict and report for all lists of components in a folder.
+
+    `database` is a local copy of OSV. Without one, the scanner asks the service.
+    """
+    bills = (json.loads(path.read_bytes()) for path in folder.glob("*.cdx.json"))
+    packages = {_package(component) for bill in bills for component in bill["components"]}
+    try:
+        if database is not None:
+            _check_age(database, packages, today)
+        found = findings(packages, _scan(packages | _controls(packages), database), accepted)
+    except Unchecked as error:
+        return Verdict.UNCHECKED, f"unchecked on {today}: {error}\n"
+    stopping = sum(finding.stops for finding in found)
+    verdict = Verdict.REFUSED if stopping else Verdict.PASSED
+    summary = (
+        f"{verdict} on {today} by {'a local copy of OSV' if database else 'OSV'}: "
+        f"{len(packages)} components, {stopping} of {len(found)} findings stop it"
+    )
+    return verdict, "".join(f"{line}\n" for line in (summary, *sorted(map(str, found))))
+
+
+def findings(
+    packages: Collection[Package], scanned: Mapping[str, Any], accepted: Mapping[str, str]
+) -> list[Finding]:
+    """Return what the scanner's JSON says of `packages`. Raises Unchecked if it has gaps."""
+    entries = {
+        Package(*(entry["package"][field] for field in Package._fields)): entry
+        for result in scanned["results"]
+        for entry in result["packages"]
+    }
+    for control in sorted(_controls(packages)):
+        if not entries.get(control, {}).get("groups"):
+            raise Unchecked(
+                f"the database of {control.ecosystem} is missing or incomplete: it does not know "
+                f"that {control.name} {control.version} is vulnerable"
+            )
+    if skipped := sorted(package.name for package in packages if package not in entries):
+        raise Unchecked(f"the scanner skipped {', '.join(skipped)}")
+    return [one for package in packages for one in _findings(package, entries[package], accepted)]
+
+
+def read_accepted(text: str, today: date) -> dict[str, str]:
+    """Return the reasons in `accepted.toml` that still hold, by id. Raises ValueError."""
+    reasons = {}
+    for name, entry in tomllib.loads(text).items():
+        match entry:
+            case {"reason": str(reason), "until": until} if reason and type(until) is date:
+                if today <= until:
+                    reasons[name] = reason
+            case _:
+                raise ValueError(f"accepted.toml: [{name}] needs a `reason` and a date `until`")
+    return reasons
+
+
+def _findings(
+    package: Package, entry: Mapping[str, Any], accepted: Mapping[str, str]
+) -> Iterator[Finding]:
+    words = {
+        advisory["id"]: advisory.get("database_specific", {}).get("severity")
+        for advisory in entry.get("vulnerabilities", ())
+    }
+    for group in entry.get("groups", ()):
+        ids = tuple(sorted({*group["ids"], *(group.get("aliases") or ())}))
+        scores = [RATINGS[words[name]] for name in ids if words.get(name) in RATINGS]
+        if group.get("max_severity"):
+            scores.append(float(group["max_severity"]))
+        reason = next((accepted[name] for name in ids if name in accepted), None)
+        yield Finding(package, ids, max(scores, default=None), reason)
+
+
+def _package(component: Mapping[str, Any]) -> Package:
+    kind = component["purl"].removeprefix("pkg:").partition("/")[0]
+    if kind != "deb":
+        return Package("PyPI" if kind == "pypi" else kind, component["name"], component["version"])
+    told = {one["name"].removeprefix("smartgw:"): one["value"] for one in component["properties"]}
+    return Package(f"Debian:{told['debian']}", told["source_name"], told["source_version"])
+
+
+def _controls(packages: Collection[Package]) -> set[Package]:
+    if not packages:
+        raise Unchecked("no file *.cdx.json lists a component")
+    try:
+        return {CONTROLS[package.ecosystem] for package in packages}
+    except KeyError as error:
+        raise Unchecked(f"CONTROLS in gate.py has no package of {error}") from None
+
+
+def _check_age(database: Path, packages: Collection[Package], today: date) -> None:
+    for name in sorted({package.ecosystem.partition(":")[0] for package in packages}):
+        file = database / "osv-scanner" / name / "all.zip"
+        if not file.exists():
+            raise Unchecked(f"{file} is missing")
+        if (today - date.fromtimestamp(file.stat().st_mtime)).days > DATABASE_DAYS:
+            raise Unchecked(f"{file} is older than {DATABASE_DAYS} days")
+
+
+def _scan(packages: Collection[Package], database: Path | None) -> Any:
+    command = ["osv-scanner", "scan", "source", "--format=json", "--all-packages", "--all-vulns"]
+    environment = dict(os.environ)
+    if database is not None:
+        command.append("--offline")
+        environment["OSV_SCANNER_LOCAL_DB_CACHE_DIRECTORY"] = str(database)
+    with tempfile.TemporaryDirectory() as work:
+        # The scanner's own format can name Debian's release and source packages.
+        listed = [{"package": package._asdict()} for package in sorted(packages)]
+        file = Path(work, "packages.json")
+        file.write_text(json.dumps({"results": [{"packages": listed}]}))
+        command.append(f"--lockfile=osv-scanner:{file}")
+        try:
+            done = subprocess.run(
+                command, env=environment, capture_output=True, text=True, timeout=SCAN_SECONDS
+            )
+        except FileNotFoundError:
+            raise Unchecked("osv-scanner is not on the PATH; install version 2") from None
+        except subprocess.TimeoutExpired:
+            raise Unchecked(f"osv-scanner gave no answer within {SCAN_SECONDS} s") from None
+    # 1 says that it has found something.
+    if done.returncode not in (0, 1) or not done.stdout.startswith("{"):
+        said = done.stderr.strip().rpartition("\n")[2]
+        raise Unchecked(f"the database is out of reach, or osv-scanner has failed: {said}")
+    return json.loads(done.stdout)

@@ -1,0 +1,139 @@
+"""Compiles the modules that `native.py` lists, for `smartgw compile` and for wheels.
+
+The same source and tools give the same bytes, in whichever folder they lie.
+"""
+
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Callable
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+
+from smartgw import native
+from smartgw.scratch import ScratchFolder
+
+_BUILD = """
+import os, sys
+from concurrent.futures import ThreadPoolExecutor
+from mypyc.build import mypycify
+from setuptools import setup
+from distutils.ccompiler import CCompiler  # setuptools' own
+
+def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debug=0,
+            extra_preargs=None, extra_postargs=None, depends=None):
+    macros, objects, last, options, build = self._setup_compile(
+        output_dir, macros, include_dirs, sources, depends, extra_postargs)
+    arguments = self._get_cc_args(options, debug, extra_preargs)
+    # The largest first, so that no core is left with one at the end.
+    files = sorted(build.items(), key=lambda item: -os.path.getsize(item[1][0]))
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        done = [pool.submit(self._compile, obj, src, ext, arguments, last, options)
+                for obj, (src, ext) in files]
+        for number, future in enumerate(done, 1):
+            future.result()
+            print("compiled", number, len(done), flush=True)
+    return objects
+
+CCompiler.compile = compile
+out, name, *files = sys.argv[1:]
+extensions = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
+                      group_name=name, multi_file=True)
+setup(name=name, ext_modules=extensions, packages=[], py_modules=[],
+      script_args=["-q", "build_ext", "--build-lib", out, "--build-temp", "objects"])
+"""
+"""A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
+fast as with -O2, measured, and made in three quarters of the time."""
+
+_MYPY = """\
+[mypy]
+explicit_package_bases = True
+mypy_path = $MYPY_CONFIG_FILE_DIR
+ignore_missing_imports = True
+no_site_packages = True
+"""
+"""Libraries are not analysed. That saves time, and the code is the same whatever is installed."""
+
+
+class CompileError(Exception):
+    """A tool is missing or has failed. The message is for the user."""
+
+
+def missing() -> str | None:
+    """Return what the system lacks for compiling, and the remedy."""
+    if sys.platform != "linux":
+        return "only Linux is supported"
+    if shutil.which(_cc()[0]) is None:
+        return "no C compiler is there; on Debian and Ubuntu: apt-get install -y gcc"
+    header = Path(sysconfig.get_path("include")) / "Python.h"
+    if not header.exists():
+        return f"{header} is missing; on Debian and Ubuntu: apt-get install -y python3-dev"
+    return None
+
+
+def versions() -> dict[str, str]:
+    """Return the version of each tool that shapes the compiled code."""
+    cc = subprocess.check_output([*_cc(), "-dumpfullversion", "-dumpversion"], text=True)
+    return {
+        Path(_cc()[0]).name: cc.strip(),
+        "mypy": version("mypy"),
+        "python": platform.python_version(),
+    }
+
+
+def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> None:
+    """Compile into the new folder `out`, and `show` the progress. Raises CompileError."""
+    if lack := missing():
+        raise CompileError(lack)
+    if not (find_spec("mypyc") and find_spec("setuptools")):
+        raise CompileError("mypy or setuptools is missing; run: pip install mypy setuptools")
+    said = []
+    with (
+        ScratchFolder() as work,
+        subprocess.Popen(
+            [sys.executable, "-c", _BUILD, str(out), native.LIBRARY, *_copy_source(work.path)],
+            cwd=work.path,
+            env=_environment(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process,
+    ):
+        for line in process.stdout or ():
+            match line.split():
+                case ["compiled", done, total]:
+                    show(f"{done} of {total} files")
+                case _:
+                    said.append(line)
+    if process.returncode:
+        raise CompileError("the compiler refused:\n" + "".join(said)[-4000:])
+
+
+def _cc() -> list[str]:
+    return shlex.split(os.environ.get("CC", "")) or sysconfig.get_config_var("CC").split()[:1]
+
+
+def _environment() -> dict[str, str]:
+    return os.environ | {
+        "CC": shlex.join(_cc()),
+        # Python's own options would have the libraries search the folders of this machine.
+        "LDSHARED": shlex.join([*_cc(), "-shared"]),
+        # mypyc writes some code in the order of sets.
+        "PYTHONHASHSEED": "0",
+    }
+
+
+def _copy_source(work: Path) -> list[str]:
+    """Return the files to compile. They are copies, for mypy skips installed packages."""
+    sources = native.sources()
+    for package in {path.parents[module.count(".") - 1] for module, path in sources.items()}:
+        shutil.copytree(
+            package, work / package.name, ignore=shutil.ignore_patterns("__pycache__", "*.so")
+        )
+    (work / "mypy.ini").write_text(_MYPY)
+    return [str(Path(*module.split(".")).with_suffix(".py")) for module in sources]
