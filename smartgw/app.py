@@ -267,6 +267,7 @@ class SmartGateway:
     async def stop(self) -> None:
         """Close everything, even after a failed start. Drain first, or requests are lost."""
         await self.leaving.stop()
+        await self._api_listeners.drained()
         for reporting in (self.tunnels, self.probes, self.rollouts, self.acceptance):
             if reporting is not None:
                 await reporting.stop()

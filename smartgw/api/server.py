@@ -103,6 +103,8 @@ _STAND_IN: Final = b"SEARCH"
 
 _LOOK_SECONDS: Final = 1.0
 """Time between two checks for progress."""
+_DRAIN_SECONDS: Final = 2.0
+"""How long kept connections may still bring a request after a handover."""
 
 
 class Runner(web.AppRunner):
@@ -140,6 +142,13 @@ class Runner(web.AppRunner):
         if self.server is not None:
             cast(_Server, self.server).configure(waits)
 
+    async def drain(self) -> None:
+        """Send the clients of open connections elsewhere, without losing a request."""
+        # This ends the streams of the operators' page: first the open ones, then latecomers.
+        await self.shutdown()
+        await cast(_Server, self.server).drain()
+        await self.shutdown()
+
     async def cleanup(self) -> None:
         if self.server is not None:
             cast(_Server, self.server).watch.stop()
@@ -169,6 +178,7 @@ class _Server(web.Server):
     waits: DeadlinesConfig
     watch: Deadlines
     table: "ConnectionTable[_Connection] | None"
+    draining = False
 
     def attend(self, waits: DeadlinesConfig, most: int | None) -> None:
         """Start to watch and limit connections."""
@@ -185,6 +195,18 @@ class _Server(web.Server):
 
     def __call__(self) -> RequestHandler:
         return _Connection(self, loop=self._loop, **self._kwargs)
+
+    async def drain(self) -> None:
+        """Make each response the last of its connection, then close those that stay idle.
+
+        Closing them at once would lose the requests that are on their way.
+        """
+        self.draining = True
+        until = self._loop.time() + _DRAIN_SECONDS
+        while self.connections and self._loop.time() < until:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.05)
+        for connection in self.connections:
+            cast(_Connection, connection).close_if_idle()
 
 
 class _Connection(RequestHandler):
@@ -226,6 +248,17 @@ class _Connection(RequestHandler):
         self._server.watch.discard(self)
         self.force_close()
         self._wire.abort()
+
+    def close_if_idle(self) -> None:
+        if self._served is None and not self._begun:
+            self.force_close()
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        if self._server.draining:
+            resp.force_close()
+        return await super().finish_response(request, resp, start_time)
 
     def expire(self, now: float) -> None:
         """Abort the connection if its request or its response makes no progress."""
@@ -350,6 +383,7 @@ class ApiListeners:
         self._path = ""
         self._numbers = count()
         self._ending: set[asyncio.Task[None]] = set()
+        self._draining: asyncio.Task[None] | None = None
         self._folder: ScratchFolder | None = None
 
     async def open_internal(self, sock: socket.socket) -> None:
@@ -373,10 +407,12 @@ class ApiListeners:
         if self._internal is not None:
             for site in list(self._internal.sites):
                 await site.stop()
-            # The operators' page is to turn to the next generation.
-            await self._internal.shutdown()
-            if self._internal.server is not None:
-                self._internal.server.pre_shutdown()
+            self._draining = asyncio.create_task(self._internal.drain())
+
+    async def drained(self) -> None:
+        """Wait for the last requests after `close_internal`, two seconds at most."""
+        if self._draining is not None:
+            await self._draining
 
     async def open_public(self, *, control: bool) -> str:
         """Start the Unix socket for the data path, if that has not happened. Return its path."""
