@@ -20,7 +20,7 @@ from pydantic_core import ErrorDetails
 
 from smartgw.api.answers import CALLER, LEFT, REQUEST_ID, ApiError, BadBody, Handler, unauthorized
 from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import NONCE_FIELD
+from smartgw.api.callers.operator_proof import NONCE_FIELD
 from smartgw.api.callers.page_sign_in import READER
 from smartgw.api.metering import ServiceRates
 from smartgw.api.rights import allow, need, unknown

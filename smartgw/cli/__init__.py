@@ -44,7 +44,7 @@ COMMANDS = {
     "page": "",
     "enrol": "",
     "explain": "",
-    "zones": "",
+    "zones": "gateway",
     "domains": "",
     "certs": "",
     "dig": "",

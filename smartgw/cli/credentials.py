@@ -20,7 +20,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote
 
-from smartgw.api.callers.operator import FILE_NAME, proof
+from smartgw.api.callers.operator_proof import FILE_NAME, proof
 from smartgw.cli import CommandError
 from smartgw_hosts.protocol.addresses import authority_of
 

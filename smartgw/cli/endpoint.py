@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.api.callers.operator import NONCE_FIELD
+from smartgw.api.callers.operator_proof import NONCE_FIELD
 from smartgw.cli import CommandError, credentials, progress
 from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Reached
 from smartgw.cli.layout import complain

@@ -6,38 +6,18 @@ it knows the token, then the command sends it.
 """
 
 import contextlib
-import hashlib
 import hmac
 import json
 import logging
-import re
 import secrets
 from collections.abc import Sequence
-from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import Final
 
+from smartgw.api.callers.operator_proof import FILE_NAME, proof
 from smartgw.callers.tokens import Caller, Role
 from smartgw.scratch import write_private
 
 _log = logging.getLogger(__name__)
-
-
-FILE_NAME: Final = "operator.json"
-NONCE_FIELD: Final = "X-Smartgw-Nonce"
-_NONCE: Final = re.compile(r"[A-Za-z0-9_-]{16,64}")
-
-
-def proof(token: str, nonce: str, host: str, port: int) -> str | None:
-    """Return the listener's proof for this nonce and IP address, or None for an invalid nonce."""
-    if not _NONCE.fullmatch(nonce):
-        return None
-    address = ip_address(host.partition("%")[0])
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        # A listener for both families sees its IPv4 clients so.
-        address = address.ipv4_mapped
-    proven = f"smartgw operator\n{nonce}\n{address}\n{port}"
-    return hmac.new(token.encode(), proven.encode(), hashlib.sha256).hexdigest()
 
 
 class Operator:
@@ -81,5 +61,5 @@ class Operator:
         return hmac.compare_digest(given.encode("utf-8", "surrogateescape"), wanted)
 
     def proof(self, nonce: str, host: str, port: int) -> str | None:
-        """Return the proof that this listener knows the token. See `proof` in this module."""
+        """Return the proof that this listener knows the token."""
         return proof(self._token, nonce, host, port)

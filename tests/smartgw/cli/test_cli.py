@@ -1,7 +1,9 @@
 """12.4: the command line as a whole: help, exit codes, missing extras."""
 
+import re
 import subprocess
 import sys
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
@@ -55,10 +57,14 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     assert done.stderr.count("\n") == 1
 
 
-def test_a_bare_install_has_help_and_keys(tmp_path: Path) -> None:
-    """11.5: help and keygen need nothing beyond the light SDK."""
-    bare = ("pydantic", "aiohttp", "uvloop", "idna", "redis", "acme", "dns")
-    assert smartgw("--help", without=bare).returncode == 0
+def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> None:
+    """11.5: the sidecar and the clients of the API need nothing beyond the light SDK."""
+    light = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
+    bare = tuple(packages_distributions().keys() - light)
+    done = smartgw("--help", without=bare)
+    lacking = re.findall(r"(\w+)\s+needs the extra", done.stdout)
+    assert "demo" in lacking
+    assert [name for name in lacking if not cli.COMMANDS[name]] == []
     assert smartgw("keygen", str(tmp_path / "a.seed"), without=bare).returncode == 0
 
 

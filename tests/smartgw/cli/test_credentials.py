@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.api.callers.operator import proof
+from smartgw.api.callers.operator_proof import proof
 from smartgw.api.server import serve_on
 from smartgw.cli import CommandError, main
 from smartgw.cli.credentials import Reached, is_readable, of_operator

@@ -1,0 +1,26 @@
+"""How a listener proves to a command that it knows the operator's token.
+
+Commands of a plain install import this, so it needs no library of the gateway.
+"""
+
+import hashlib
+import hmac
+import re
+from ipaddress import IPv6Address, ip_address
+from typing import Final
+
+FILE_NAME: Final = "operator.json"
+NONCE_FIELD: Final = "X-Smartgw-Nonce"
+_NONCE: Final = re.compile(r"[A-Za-z0-9_-]{16,64}")
+
+
+def proof(token: str, nonce: str, host: str, port: int) -> str | None:
+    """Return the listener's proof for this nonce and IP address, or None for an invalid nonce."""
+    if not _NONCE.fullmatch(nonce):
+        return None
+    address = ip_address(host.partition("%")[0])
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        # A listener for both families sees its IPv4 clients so.
+        address = address.ipv4_mapped
+    proven = f"smartgw operator\n{nonce}\n{address}\n{port}"
+    return hmac.new(token.encode(), proven.encode(), hashlib.sha256).hexdigest()
