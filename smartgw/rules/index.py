@@ -67,17 +67,18 @@ class RouteIndex:
             ends = branch.wholes if path.whole else branch.prefixes
             ends.setdefault(row.host, []).append(row)
 
-    def ends(self, path: Segments) -> list[dict[bytes, list[Row]]]:
-        """Return the rows whose paths fit, in lists that are sorted each.
+    def ends(self, path: Segments) -> tuple[list[dict[bytes, list[Row]]], int]:
+        """Return the rows whose paths fit, in lists that are sorted each, and the steps it took.
 
         `path` may be that of a pattern: then they fit whatever it fits, if it is a whole path.
         """
         found: list[dict[bytes, list[Row]]] = []
-        branches = [self._root]
+        branches, steps = [self._root], 0
         for segment in path:
             size = len(segment)
             following: list[_Branch] = []
             for branch in branches:
+                steps += 1 + len(branch.variables)
                 if branch.prefixes:
                     found.append(branch.prefixes)
                 child = branch.literals.get(segment)
@@ -90,11 +91,11 @@ class RouteIndex:
                             following.append(child)
             branches = following
             if not branches:
-                return found
+                break
         for branch in branches:
             found.append(branch.wholes)
             found.append(branch.prefixes)
-        return found
+        return found, steps
 
 
 def hosts_above(name: bytes) -> list[bytes]:

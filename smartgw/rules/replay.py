@@ -35,12 +35,12 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     found = table.find(
         method, hostname, b"", target, [] if agent is None else [b"User-Agent: " + agent]
     )
-    if isinstance(found, Missing) and found.reason is Reason.AMBIGUOUS_PATH:
+    if isinstance(found, Missing) and found.reason in (Reason.AMBIGUOUS_PATH, Reason.BAD_REQUEST):
         return [found.reason.value]
     path, mark, _ = target.partition(b"?")
     rows = [
         row
-        for ends in table.index.ends(segments_of(path))
+        for ends in table.index.ends(segments_of(path))[0]
         for host in dict.fromkeys(hosts_above(hostname))
         for row in ends.get(host, ())
     ]

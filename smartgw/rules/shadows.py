@@ -11,7 +11,7 @@ from smartgw.rules.paths import PathPattern
 from smartgw.rules.table import RouteTable
 
 MAX_LOOKS: Final = 100_000
-"""Pairs of matches that are compared. Of more, the rest is not told."""
+"""Segments and pairs of matches that are compared. Of more, the rest is not told."""
 _FOREIGN: Final = re.compile(rb":[A-Za-z_][A-Za-z0-9_]*\Z|<.+>\Z", re.DOTALL)
 """A segment that is a variable in other routers."""
 _ALL: Final = RouteMatch(PathPattern())
@@ -79,8 +79,12 @@ def _hiding(table: RouteTable, row: Row, left: int) -> tuple[dict[str, None], in
     """
     found: dict[str, None] = {}
     path = row.match.path
-    for ends in table.index.ends(path.segments):
-        for host in hosts_above(row.host):
+    if not left:
+        return found, 0
+    (fitting, steps), hosts = table.index.ends(path.segments), hosts_above(row.host)
+    left = max(0, left - steps - len(fitting) * len(hosts))
+    for ends in fitting:
+        for host in hosts:
             for other in ends.get(host, ()):
                 if other.route.priority <= row.route.priority or not left:
                     break

@@ -31,8 +31,8 @@ _ANY_HOST: Final = [b""]
 _Ends = dict[bytes, list[Row]]
 """Rows whose paths fit, by host."""
 MAX_LOOKS: Final = 50_000
-"""Matches that a request is compared with, and values that it has for a text with `*`. Usual are
-some ten; more would keep other requests waiting."""
+"""Segments and matches that a request is compared with, and values that it has for a text with
+`*`. Usual are some ten; more would keep other requests waiting."""
 _LOOK_BYTES: Final = 256
 """Bytes of values whose search takes as long as one look."""
 
@@ -102,11 +102,21 @@ class _Asked:
         self._cookies: _Values | None = None
         self._query: _Values | None = None
 
-    def fits(self, row: Row) -> bool:
-        """Return whether all but path, host and method fit."""
-        self.looks -= 1
+    def spend(self, looks: int) -> None:
+        """Count work for this request. Raises _TooManyLooksError."""
+        self.looks -= looks
         if self.looks < 0:
             raise _TooManyLooksError
+
+    def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
+        """Return the rows whose paths fit. With variables, thousands of patterns may."""
+        found, steps = index.ends(path)
+        self.spend(steps + len(found) * len(self.hosts))
+        return found
+
+    def fits(self, row: Row) -> bool:
+        """Return whether all but path, host and method fit."""
+        self.spend(1)
         sni, match = row.sni, row.match
         if sni and sni != self.sni and not (sni[:1] == b"." and self.sni.endswith(sni)):
             return False
@@ -137,9 +147,7 @@ class _Asked:
                 if glob[0] not in given:
                     return False
             else:
-                self.looks -= len(given) + sum(map(len, given)) // _LOOK_BYTES
-                if self.looks < 0:
-                    raise _TooManyLooksError
+                self.spend(len(given) + sum(map(len, given)) // _LOOK_BYTES)
                 if not any([fits(glob, value) for value in given]):
                     return False
         return True
@@ -251,7 +259,7 @@ class RouteTable:
                     return Missing(Reason.AMBIGUOUS_PATH)
             elif has_dots(segments):
                 return Missing(Reason.AMBIGUOUS_PATH)
-        row = self._first(self.index.ends(segments), asked)
+        row = self._first(asked.fitting(self.index, segments), asked)
         if row is None:
             if asked.allow:
                 return Missing(Reason.NO_METHOD, tuple(sorted(asked.allow)))
@@ -300,7 +308,7 @@ class RouteTable:
         seen: set[tuple[int, ...]] = set()
         for way in ways:
             for index, path in ((self.index, way), (self._folded, folded(way))):
-                fitting = index.ends(path)
+                fitting = asked.fitting(index, path)
                 places = tuple(map(id, fitting))
                 if places in seen:
                     continue

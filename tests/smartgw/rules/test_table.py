@@ -6,6 +6,7 @@ import random
 import re
 from dataclasses import replace
 from functools import cmp_to_key
+from itertools import product
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -315,3 +316,14 @@ def test_a_long_value_counts_as_many() -> None:
     table = RouteTable("shop", read({"routes": routes}))
     for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEAD_TOO_LARGE)):
         assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == Missing(reason)
+
+
+def test_many_patterns_and_many_readings_do_not_multiply() -> None:
+    """15.15: else the rules of one app would hold all others up for seconds."""
+    paths = ["/".join(parts) for parts in product(*(("a", f"{{v{n}}}") for n in range(9)))]
+    routes = [{"name": f"r{n}", "match": [{"prefix": f"/{path}"}]} for n, path in enumerate(paths)]
+    closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
+    table = RouteTable("shop", read({"routes": [*routes, closed]}))
+    assert isinstance(table.find(b"GET", b"x", b"", b"/a" * 9 + b"/%41", []), FoundRoute)
+    many = b"/a" * 9 + b"/%" + b"25" * 50
+    assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEAD_TOO_LARGE)
