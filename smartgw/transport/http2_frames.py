@@ -10,9 +10,10 @@ from typing import Final
 MAX_FRAMES: Final = 32
 """Maximum number of frames of a connection in an event loop iteration."""
 FIRST_REQUESTS: Final = 2
-"""Of these, maximum number of requests until the client has taken a whole response.
+"""Of these, maximum number of requests. Each finished response allows one more, once.
 
 Clients that ask for 100 and read none raised the p99 of others tenfold without it."""
+_MAX_CREDIT: Final = 256
 _PREFACE: Final = 24
 _FRAME_HEAD: Final = 9
 _DATA: Final = 0
@@ -35,7 +36,7 @@ class ReceivedFrames:
     Attributes:
         incomplete: a head or a frame other than DATA has begun. These have their own deadlines.
         error: the code of the connection error that a frame has caused, or 0.
-        requests: maximum number of requests in an event loop iteration.
+        requests: maximum number of requests in the next event loop iteration.
     """
 
     __slots__ = (
@@ -62,6 +63,11 @@ class ReceivedFrames:
         self._last = self._forgotten = 0
         self._open: dict[int, None] = {}
 
+    def credit(self) -> None:
+        """Allow one more request at once, because a response is finished."""
+        if self.requests < _MAX_CREDIT:
+            self.requests += 1
+
     def feed(self, data: bytes) -> int:
         """Track received bytes. Return how many of them to process now.
 
@@ -87,6 +93,7 @@ class ReceivedFrames:
                 self._check(kind, flags, stream)
             place += _FRAME_HEAD + (word >> 8)
         self._kind, self._flags = kind, flags
+        self.requests = requests if requests > FIRST_REQUESTS else FIRST_REQUESTS
         self.incomplete = (kind in (_HEADERS, _CONTINUATION) and not flags & _END_HEADERS) or (
             place > size and kind != _DATA
         )

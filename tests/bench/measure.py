@@ -125,15 +125,18 @@ def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list
     One round is always made, a further one only while `deadline` (monotonic) is not over. What
     fails is said on stderr and has no row.
     """
+    samples: dict[Turn, list[Sample]] = {}
     for turn in turns:
         warm(turn)
-    turns = [at_half_load(turn) if turn.case.half_load else turn for turn in turns]
-    samples: dict[Turn, list[Sample]] = {turn: [] for turn in turns}
+        try:
+            samples[at_half_load(turn) if turn.case.half_load else turn] = []
+        except LoadFailed as failed:
+            say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
     for number in range(pace.rounds):
         if number and time.monotonic() > deadline:
             say(f"{turns[0].name}: time is over after {number} rounds of {pace.rounds}")
             break
-        for turn in [turn for turn in turns if turn in samples]:
+        for turn in list(samples):
             say(f"{turn.name}: round {number + 1} of {pace.rounds}, {turn.running.proxy.name}")
             try:
                 samples[turn].append(take(rig, turn, pace))

@@ -16,7 +16,7 @@ from smartgw.transport.exchange import (
 )
 from smartgw.transport.headers import add_hsts
 from smartgw.transport.http2_fields import plain_fields, read_request, response_fields
-from smartgw.transport.http2_frames import MAX_FRAMES, ReceivedFrames
+from smartgw.transport.http2_frames import ReceivedFrames
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
@@ -104,9 +104,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.listening.turns.add(holder_of(self.client_address.peer), self)
         super().data_received(data)
 
-    def allow_bursts(self) -> None:
-        """Take many requests at once from now on, because the client reads its responses."""
-        self._frames.requests = MAX_FRAMES
+    def credit(self) -> None:
+        """Take one more request at once, because a response is finished."""
+        self._frames.credit()
 
     def go_on(self) -> None:
         """Process more of the frames that wait."""
@@ -288,7 +288,7 @@ class Http2Stream(TimedDownstream):
         """Handle the end of the stream. If the exchange is not over, the client has aborted it."""
         exchange, relay = self.exchange, self._relay
         if self.said:
-            self._connection.allow_bursts()
+            self._connection.credit()
         else:
             self._forget()
         self._relay = None

@@ -256,7 +256,7 @@ class Listener:
         interval = _MEMORY_NEAR_INTERVAL if pressure.near else _MEMORY_INTERVAL
         # First of all: whatever fails below for want of memory is looked at again.
         self._timer = self.loop.call_later(interval, self._look)
-        if self._in_all - len(self._open) >= _ROOM_FOR_BATCHES:
+        if self._in_all - len(self._open) >= _ROOM_FOR_BATCHES and not pressure.near:
             self._acceptor.keep_up()
         before, now = pressure.high, self.loop.time()
         high = pressure.look(memory.resident())

@@ -62,8 +62,11 @@ def test_a_new_client_begins_few_requests_at_once() -> None:
     first, rest = b"".join(pairs[:FIRST_REQUESTS]), b"".join(pairs[FIRST_REQUESTS:])
     frames = ReceivedFrames()
     assert frames.feed(PREFACE + first + rest) == len(PREFACE + first)
-    frames.requests = MAX_FRAMES
-    assert frames.feed(rest) == len(rest)
+    # One response buys one request, and no flood.
+    frames.credit()
+    taken = frames.feed(rest)
+    assert taken == len(first + pairs[0])
+    assert frames.feed(rest[taken:]) == len(first)
 
 
 GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes(4))
