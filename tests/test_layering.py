@@ -115,7 +115,7 @@ DOES_IO = {
     *("smartgw_hosts.protocol.rate_limited_log", "smartgw_hosts.resolver"),
     "smartgw_hosts.tasks",
     *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
-    "smartgw_hosts.sidecar.replies",
+    *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
     "smartgw_hosts.sidecar.upstream",
     "smartgw_hosts.sidecar.http",
     "smartgw_hosts.sidecar.raw",

@@ -18,7 +18,7 @@ from typing import TypeVar
 from smartgw.cli import CommandError, host_tunnel, join
 from smartgw.cli.endpoint import DEMO_FOLDER
 from smartgw.cli.host_check import check, demo_of
-from smartgw.cli.parser import address, app_address, argument, checked
+from smartgw.cli.parser import address, argument, checked
 from smartgw.cli.process import cancel_on_signal, log_to_stderr, open_many_files
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
@@ -28,6 +28,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
 from smartgw_hosts.sidecar.deployments import read_server
+from smartgw_hosts.sidecar.provider import FieldFile, Provider, read_field
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tunnel.tokens import read_join
 
@@ -62,6 +63,11 @@ A host that gateways cannot reach dials them, and opens no port. It needs no bus
   smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
     --tunnel https://gw.example:8443 --pin ed25519:...
 
+A model at a provider's gets its key from this process, so no gateway has it:
+
+  smartgw host https://provider.example --app gpt \\
+    --field-file Authorization=provider.key
+
 A gRPC server speaks HTTP/2 only: add --http2.
 
 With several clusters, --gateway has writes for apps of another one refused
@@ -73,7 +79,7 @@ the key remembers the last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_MANY = ("app", "bus", "gateway", "tunnel", "deployment")
+_MANY = ("app", "bus", "gateway", "tunnel", "deployment", "field-file")
 _NEEDED = ("app", "to", "cluster", "id", "key")
 _BUS = "nats://127.0.0.1:4222"
 _LISTEN = "0.0.0.0:9000"
@@ -85,6 +91,7 @@ def run(args: argparse.Namespace) -> int:
     _complete_from_environment(args)
     if args.deployment and (args.raw or args.http2):
         args.usage_error("--deployment does not go with --raw or --http2, which read no requests")
+    args.provider = _provider(args)
     dials = bool(args.tunnel or args.join)
     member = None if dials else _complete(args)
     if dials:
@@ -95,6 +102,18 @@ def run(args: argparse.Namespace) -> int:
         return host_tunnel.run(args)
     with args.socket or nullcontext():
         return _run(args, member)
+
+
+def _provider(args: argparse.Namespace) -> Provider | None:
+    """Return how requests are changed for the app, None if they are not. Usage errors exit."""
+    if args.to is None or (args.to.scheme == "http" and not args.field_file):
+        return None
+    if args.raw or args.http2:
+        args.usage_error("--field-file and an app at https do not go with --raw or --http2")
+    try:
+        return Provider(args.to, [FieldFile(*field) for field in args.field_file or ()])
+    except ValueError as error:
+        raise CommandError(f"--field-file: {error}") from None
 
 
 def _run(args: argparse.Namespace, member: join.Member | None) -> int:
@@ -184,6 +203,7 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
         guard=agent.guard,
         on_app=lambda up: agent.update(ready=up),
         deployments=dict(args.deployment or ()),
+        provider=args.provider,
     )
     return agent, sidecar
 
@@ -338,7 +358,7 @@ _SWITCHES = (
 # Name, what stands for its value, how it is read, default, what it is.
 _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
     ("app", "APP", checked(check_app_id), None, "the id of an app that is served"),
-    ("to", "URL", checked(app_address), None, "where the app is, as http://127.0.0.1:3000"),
+    ("to", "URL", checked(address), None, "where the app is, as http://127.0.0.1:3000"),
     (
         "listen",
         "HOST:PORT",
@@ -418,6 +438,14 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "http://model-{id}:8000; calls of others go to --to",
     ),
     (
+        "field-file",
+        "NAME=FILE",
+        checked(read_field),
+        None,
+        "a header field for the app, such as a provider's key, whose value is in a file; changes "
+        "of it count within a second",
+    ),
+    (
         "weight",
         "N",
         checked(_weight),
@@ -438,7 +466,7 @@ ARGUMENTS = (
         "url",
         metavar="URL",
         nargs="?",
-        type=checked(app_address),
+        type=checked(address),
         help="where the app is, as http://127.0.0.1:3000; short for --to",
     ),
     *(

@@ -10,6 +10,7 @@ import errno
 import http.client
 import json
 import os
+import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -26,7 +27,7 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrolment import enrolment_entry
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.sidecar.upstream import speaks_http2
+from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, speaks_http2
 
 BUS_SECONDS = 7.0
 """For the first connection to the bus: one attempt may take 6 s."""
@@ -266,9 +267,13 @@ class _Check:
 
 async def check_app(to: Address, *, http2: bool) -> CheckResult:
     """Check that the app takes connections."""
+    tls = ssl.create_default_context() if to.scheme == "https" else None
     try:
         async with asyncio.timeout(5):
-            reader, writer = await asyncio.open_connection(to.host, to.port)
+            reader, writer = await asyncio.open_connection(to.host, to.port, ssl=tls)
+    except ssl.SSLCertVerificationError as error:
+        fault = f"{to} has no valid certificate ({error.verify_message})"
+        return CheckResult("app", fault, TRUST_REMEDY)
     except OSError:
         return CheckResult(
             "app", f"nothing takes connections at {to}", "start the app, or correct that"

@@ -97,6 +97,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         guard=WriteGuard(args.cluster, lambda: apps, args.gateway, tls) if args.gateway else None,
         http2=args.http2,
         deployments=dict(args.deployment or ()),
+        provider=args.provider,
     )
 
 

@@ -31,7 +31,8 @@ class PipeEnd(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self.ended = True
-        if self.peer.ended:
+        # TLS, as to a provider, cannot close one direction alone.
+        if self.peer.ended or not self.peer.transport.can_write_eof():
             self.transport.close()
             self.peer.transport.close()
         else:

@@ -7,6 +7,7 @@ from smartgw_hosts.guard import DEPLOYMENT_FIELD
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 
 ANY: Final = "{id}"
@@ -18,11 +19,13 @@ class DeploymentPool(AppPool):
     """The connections to an app, and to the servers of deployments.
 
     `servers` has the address of each deployment by its id. That of `ANY` is for all others, with
-    their id in it. Calls without a server go to the app.
+    their id in it. Calls without a server go to the app. `provider` is for these only.
     """
 
-    def __init__(self, host: str, port: int, servers: Mapping[str, str]) -> None:
-        super().__init__(host, port)
+    def __init__(
+        self, host: str, port: int, servers: Mapping[str, str], provider: Provider | None
+    ) -> None:
+        super().__init__(host, port, provider=provider)
         self._servers = servers
         self._pools: dict[str, AppPool] = {}
 
@@ -49,6 +52,19 @@ class DeploymentPool(AppPool):
         super().close()
         for pool in self._pools.values():
             pool.close()
+
+
+def pool_for(
+    to: tuple[str, int],
+    servers: Mapping[str, str] | None,
+    provider: Provider | None,
+    *,
+    http2: bool,
+) -> AppPool:
+    """Return the pool for the app at a host and port, with these servers of deployments."""
+    if servers:
+        return DeploymentPool(*to, servers, provider)
+    return AppPool(*to, http2=http2, provider=provider)
 
 
 def read_server(text: str) -> tuple[str, str]:

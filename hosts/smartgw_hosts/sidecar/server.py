@@ -10,11 +10,11 @@ from types import TracebackType
 from typing import Final, Self
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from smartgw_hosts.sidecar.deployments import DeploymentPool
+from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.sidecar.slots import ConnectionSlots
-from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -47,6 +47,7 @@ class Sidecar:
         raw: relay bytes unparsed after the first challenge, without the guard.
         http2: the app speaks HTTP/2. Its bytes are relayed in the same way.
         deployments: the servers of deployments of models, see `DeploymentPool`.
+        provider: adds the app's key to requests of HTTP/1.1, and speaks TLS to it (14.23).
     """
 
     def __init__(
@@ -61,11 +62,12 @@ class Sidecar:
         guard: WriteGuard | None = None,
         on_app: Callable[[bool], None] | None = None,
         deployments: Mapping[str, str] | None = None,
+        provider: Provider | None = None,
     ) -> None:
         self.responder = responder
         # Of bytes that are relayed unparsed nobody knows which are a write.
         self.guard = None if raw or http2 else guard
-        self.pool = DeploymentPool(*to, deployments) if deployments else AppPool(*to, http2=http2)
+        self.pool = pool_for(to, deployments, provider, http2=http2)
         self._on_app = on_app
         self.stopping = False
         self._listen = listen

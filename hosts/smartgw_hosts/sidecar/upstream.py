@@ -10,6 +10,7 @@ import logging
 import os
 import select
 import socket
+import ssl
 import time
 from collections.abc import Callable
 from typing import Final, Protocol, TypeVar, cast
@@ -30,7 +31,9 @@ from smartgw_hosts.http.heads import (
     ResponseHead,
     parse_response,
 )
+from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.replies import ANSWER_FIELD
 from smartgw_hosts.tasks import wait_at_most
 
@@ -44,6 +47,8 @@ LOOK: Final = 5.0
 """Seconds without a new connection to the app after which one is tried, to see that it is there."""
 LOOK_AWAY: Final = 0.1
 """The same while it takes none, so that it serves as soon as it is back."""
+FAR: Final = 10
+"""Both are so many times longer for a provider, which is not ours to keep busy."""
 HEADS: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER: Final = 65_536
@@ -51,6 +56,8 @@ BUFFER: Final = 65_536
 
 BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's, which adds fields of its own to a head that it has let through."""
+
+TRUST_REMEDY: Final = "correct its URL, or name its authority in SSL_CERT_FILE"
 
 _log = logging.getLogger(__name__)
 _P = TypeVar("_P", bound=asyncio.Protocol)
@@ -168,7 +175,8 @@ class AppConnection(asyncio.Protocol):
         self._until_close = False
         self._spoke = False
         self.reusable = False
-        self.transport.write(head)
+        provider = self._pool.provider
+        self.transport.write(head if provider is None else provider.changed(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
@@ -320,7 +328,8 @@ class AppConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         # When a write fails before all was read, an early answer (413) may still lie there.
-        if exc is not None and self._client is not None and (left := _unread(self.transport)):
+        readable = exc is not None and self._pool.tls is None
+        if readable and self._client is not None and (left := _unread(self.transport)):
             self.data_received(left)
         while self._later:
             self._read_on()
@@ -383,6 +392,15 @@ async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTra
     return frame[3] == 4
 
 
+def _fault_of(error: OSError) -> str:
+    """Return why no connection to the app was made, and what to do."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"has no valid certificate ({error.verify_message}): {TRUST_REMEDY}"
+    refused = isinstance(error, ConnectionRefusedError)
+    what = "refuses connections" if refused else "cannot be reached"
+    return f"{what}: waiting for it; start it, or correct its URL"
+
+
 class AppPool:
     """The connections to the app at `host`, `port`.
 
@@ -390,11 +408,17 @@ class AppPool:
         up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set.
         on_change: called with `up` when it changes (contract 3.7).
         seen: set after the first result of `watch`.
+        provider: changes the requests, or None.
+        tls: None if the app is spoken to without.
     """
 
-    def __init__(self, host: str, port: int, *, http2: bool = False) -> None:
+    def __init__(
+        self, host: str, port: int, *, http2: bool = False, provider: Provider | None = None
+    ) -> None:
         self.host = host
         self.port = port
+        self.provider = provider
+        self.tls = None if provider is None else provider.tls
         self._http2 = http2
         self._resolver = CachingResolver()
         self.up = True
@@ -435,13 +459,11 @@ class AppPool:
         began = time.monotonic()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                made = await self._resolver.connect(make, self.host, self.port)
+                made = await self._resolver.connect(make, self.host, self.port, self.tls)
         except OSError as error:
             # One that began before the app was back says nothing of it.
             if error.errno not in _OWN_FAULTS and self._connected_at < began:
-                refused = isinstance(error, ConnectionRefusedError)
-                what = "refuses connections" if refused else "cannot be reached"
-                self._turn(f"{what}: waiting for it; start it, or correct its URL")
+                self._turn(_fault_of(error))
             raise
         self._connected_at = time.monotonic()
         if not self._http2:
@@ -450,15 +472,16 @@ class AppPool:
 
     async def watch(self) -> None:
         """Check repeatedly whether the app accepts connections, while there are no requests."""
+        times = 1 if self.tls is None else FAR
         while True:
-            if not self.up or time.monotonic() - self._connected_at >= LOOK:
+            if not self.up or time.monotonic() - self._connected_at >= times * LOOK:
                 with contextlib.suppress(OSError):
                     await (self._try_http2() if self._http2 else self._try())
                 self.seen.set()
             self._gone.clear()
             if self.up:
                 await wait_at_most(self._gone, LOOK)
-            await asyncio.sleep(LOOK_AWAY)
+            await asyncio.sleep(times * LOOK_AWAY)
 
     async def _try(self) -> None:
         self.keep(await self.connect())
@@ -476,12 +499,12 @@ class AppPool:
         if self.up == (not fault):
             return
         self.up = not fault
-        host = f"[{self.host}]" if ":" in self.host else self.host
+        address = Address("http" if self.tls is None else "https", self.host, self.port)
         if self.up:
-            _log.info("app at http://%s:%d is back", host, self.port)
+            _log.info("app at %s is back", address)
         else:
             self._gone.set()
-            _log.warning("app at http://%s:%d %s", host, self.port, fault)
+            _log.warning("app at %s %s", address, fault)
         self.on_change(self.up)
 
     def keep(self, connection: AppConnection) -> None:

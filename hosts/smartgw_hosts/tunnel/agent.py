@@ -19,7 +19,8 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.sidecar.deployments import DeploymentPool
+from smartgw_hosts.sidecar.deployments import pool_for
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.tunnel.connection import TunnelConnection
@@ -64,6 +65,7 @@ class TunnelAgent:
         guard: refuses writes for apps of other clusters (contract 4.8).
         http2: the app speaks HTTP/2, as gRPC needs it.
         deployments: the servers of deployments of models, see `DeploymentPool`.
+        provider: adds the app's key to requests of HTTP/1.1, and speaks TLS to it (14.23).
 
     Raises ValueError for values that every gateway would refuse.
     """
@@ -88,8 +90,9 @@ class TunnelAgent:
         guard: WriteGuard | None = None,
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
+        provider: Provider | None = None,
     ) -> None:
-        self._app = DeploymentPool(*to, deployments) if deployments else AppPool(*to, http2=http2)
+        self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool: AppPool | Http2Apps = self._app
         self.guard = guard
         self.windows = Windows()

@@ -152,7 +152,7 @@ RIGHT = {
     [
         ({"--app": None}, "--app (or SMARTGW_HOST_APP)"),
         ({"--key": None}, "--key (or SMARTGW_HOST_KEY)"),
-        ({"--to": "https://127.0.0.1:1"}, "over http"),
+        ({"--field-file": "Authorization"}, "a header field and a file"),
         ({"--to": "127.0.0.1:3000"}, "argument --to"),
         ({"--listen": ":9000"}, "argument --listen"),
         ({"--listen": "localhost"}, "as 0.0.0.0:9000"),
