@@ -308,7 +308,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         "Too Many Requests",
         _D,
         "http_request_denied",
-        "There were too many requests from this address; wait a little and try again.",
+        "There were too many requests from this caller; wait a little and try again.",
     ),
     Reason.LOOP_DETECTED: ErrorAnswer(
         508,

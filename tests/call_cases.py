@@ -16,7 +16,7 @@ from smartgw.callers.terms import read_budget, read_terms, read_weights
 from smartgw.calls.body_reader import BadCall
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.operations import FORMATS, CallFormat, find_operation
-from smartgw.calls.plan import plan, smallest
+from smartgw.calls.plan import plan
 from smartgw.calls.usage import UsageReader, settle
 from tests.domain_cases import Outcome, lines
 from tests.servers import Valkey
@@ -51,7 +51,7 @@ def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
     assert terms is not None
     assert terms.llm is not None
     call, body = FORMATS[f"/v1/{case['operation']}".encode()], HeldBody()
-    most = smallest(read_budget(case["budget"]))
+    most = read_budget(case["budget"]).smallest
     try:
         for start in range(0, len(data), step):
             body.feed(data[start : start + step])

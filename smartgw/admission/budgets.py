@@ -43,6 +43,10 @@ class Budget:
     units: int
     refills: bool = False
 
+    def costing(self, units: int) -> "Budget":
+        """Return the same budget for a charge of so many units."""
+        return Budget(self.key, self.limit, self.window, units, self.refills)
+
     @property
     def span(self) -> int:
         """What the store takes for the length of the window, in microseconds."""
@@ -159,7 +163,8 @@ class MemoryBudgets:
             if more == NEVER or (wait != NEVER and more > wait):
                 wait = more
         results: list[int] = []
-        for budget, each in zip(budgets, found, strict=True):
+        for place, each in enumerate(found):
+            budget = budgets[place]
             units = 0 if wait else budget.units
             if isinstance(each, Quota):
                 each.used += units

@@ -5,23 +5,22 @@ While the store is away, callers cannot be charged, so they are refused.
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import Any
 
 from smartgw.admission.budgets import (
     Budget,
     ChargeOutcome,
     MemoryBudgets,
-    Refused,
     Unavailable,
     outcome,
 )
-from smartgw.admission.shared_counters import BROKEN, Check, SharedCounters
+from smartgw.admission.shared_counters import BROKEN, Check, SharedCounters, Then
 from smartgw.admission.table import Table
 from smartgw.telemetry.counters import Counters
 
-Told = Callable[[Any, ChargeOutcome], None]
+Told = tuple[int, Sequence[int]]
+"""The numbers that `outcome` takes. The wait is `BROKEN` if nobody could be asked."""
 
 
 class Meter:
@@ -32,31 +31,38 @@ class Meter:
         self.store: SharedCounters | None = None
         self._memory = MemoryBudgets(table)
         self._counters = counters
+        self._wall = 0
 
     async def charge(self, budgets: Sequence[Budget]) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
-        future: asyncio.Future[ChargeOutcome] = asyncio.get_running_loop().create_future()
-        return self.begin(budgets, _answered, future) or await future
+        future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
+        wait, results = self.begin(budgets, _answered, future) or await future
+        return Unavailable() if wait == BROKEN else outcome(budgets, wait, results)
 
-    def begin(self, budgets: Sequence[Budget], then: Told, context: Any) -> ChargeOutcome | None:
-        """Charge as `charge` does, without a task.
+    def begin(self, budgets: Sequence[Budget], then: Then, context: Any) -> Told | None:
+        """Charge as `charge` does, without a task and without objects for the outcome.
 
-        Return the outcome, or None: then `then` gets the context and the outcome later.
+        Return its numbers, or None: then `then` gets the context and the numbers later.
         """
-        store = self.store
+        store, told = self.store, None
         if store is None:
-            return self._counted(self._memory.charge(budgets, *_now()))
-        checks = [check_of(budget, store.prefix) for budget in budgets]
-        if store.ask(checks, self._told, (budgets, then, context)):
-            return None
-        return self._counted(Unavailable())
+            now, self._wall = _now()
+            told = self._memory.ask(budgets, now, self._wall)
+        else:
+            checks = [check_of(budget, store.prefix) for budget in budgets]
+            if store.ask(checks, self._told, (then, context)):
+                return None
+        if told is None:
+            told = BROKEN, ()
+        self._count(told[0])
+        return told
 
     def settle(self, budgets: Sequence[Budget], change: int, taken: int) -> None:
         """Charge units more to buckets and quotas, or less if `change` is negative (14.16).
 
         `taken` is the value of `now` after the charge. Without the store, the change is lost.
         """
-        changed = [replace(budget, units=change) for budget in budgets]
+        changed = [budget.costing(change) for budget in budgets]
         if self.store is None:
             self._memory.settle(changed, taken, *_now())
         else:
@@ -66,7 +72,7 @@ class Meter:
     @property
     def now(self) -> int:
         """The time of the last charge, in Unix microseconds of the clock that counts."""
-        return _now()[1] if self.store is None else self.store.now
+        return self._wall if self.store is None else self.store.now
 
     def charge_here(self, budgets: Sequence[Budget]) -> ChargeOutcome:
         """Charge the budgets in this process only, for operations that work without the store
@@ -74,23 +80,17 @@ class Meter:
         """
         return self._memory.charge(budgets, *_now())
 
-    def _told(
-        self,
-        asked: tuple[Sequence[Budget], Told, Any],
-        wait: int,
-        results: Sequence[int],
-    ) -> None:
+    def _told(self, asked: tuple[Then, Any], wait: int, results: Sequence[int]) -> None:
         """Handle the store's answer, or its absence."""
-        budgets, then, context = asked
-        told = Unavailable() if wait == BROKEN else outcome(budgets, wait, results)
-        then(context, self._counted(told))
+        then, context = asked
+        self._count(wait)
+        then(context, wait, results)
 
-    def _counted(self, told: ChargeOutcome) -> ChargeOutcome:
-        if isinstance(told, Refused):
-            self._counters.limited["metered"] += 1
-        elif isinstance(told, Unavailable):
+    def _count(self, wait: int) -> None:
+        if wait == BROKEN:
             self._counters.meter_unavailable += 1
-        return told
+        elif wait:
+            self._counters.limited["metered"] += 1
 
 
 def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
@@ -98,9 +98,9 @@ def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
     return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, taken
 
 
-def _answered(future: "asyncio.Future[ChargeOutcome]", told: ChargeOutcome) -> None:
+def _answered(future: "asyncio.Future[Told]", wait: int, results: Sequence[int]) -> None:
     if not future.done():
-        future.set_result(told)
+        future.set_result((wait, results))
 
 
 def _nobody(context: object, wait: int, results: Sequence[int]) -> None:

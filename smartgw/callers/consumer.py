@@ -33,6 +33,7 @@ class Consumer:
         models: patterns of the models that a key may ask for.
         budget: the budgets of a key, which replace those of the app for each caller, or None.
         line: the field line that tells the host (14.20).
+        text: the id of the consumer for logs and counters, which no other has.
     """
 
     kind: ConsumerKind
@@ -43,21 +44,18 @@ class Consumer:
     models: tuple[str, ...] = _ALL_MODELS
     budget: UnitBudgets | None = None
     line: bytes = field(init=False, repr=False)
+    text: str = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         issuer = f";issuer={_item(self.issuer)}" if self.issuer else ""
         line = f"x-smartgw-caller: {self.kind.value};id={_item(self.name)}{issuer}"
         object.__setattr__(self, "line", line.encode())
+        object.__setattr__(self, "text", f"{self.issuer} {self.name}" if self.issuer else self.name)
 
     @property
     def is_limited(self) -> bool:
         """Whether it may ask for some models only."""
         return self.models != _ALL_MODELS
-
-    @property
-    def text(self) -> str:
-        """The id of the consumer for logs and counters, which no other has."""
-        return f"{self.issuer} {self.name}" if self.issuer else self.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,9 @@ _CREDENTIAL: Final = re.compile(rb"[0-9A-Za-z._~+/-]+=*")
 _OFFERED: Final = re.compile(rb"smartgw\.([0-9A-Za-z._~+/-]+=*)")
 # Also one with a typing error, which is as secret.
 _KEY_TEXT: Final = re.compile(rb"sgw_[0-9a-z]{12}_", re.IGNORECASE)
+_SECRET: Final = re.compile(rb"(sgw_[0-9a-z]{12}_)[0-9A-Za-z]+")
+_SHORTEST_KEY: Final = 49
+"""Characters up to the end of a key's secret."""
 _MAX_SUBPROTOCOLS: Final = 64
 _MAX_COOKIES: Final = 256
 
@@ -98,6 +101,13 @@ def has_key(value: bytes) -> bool:
     return _KEY_TEXT.search(value) is not None
 
 
+def masked(target: bytes) -> bytes:
+    """Return a target without the secrets of API keys, which some callers put there by mistake."""
+    if len(target) < _SHORTEST_KEY or b"sgw_" not in target:
+        return target
+    return _SECRET.sub(rb"\1...", target)
+
+
 def _without_subprotocols(line: bytes, found: ShownCredential) -> bytes:
     """Return the line without credentials, empty if nothing is left.
 
@@ -121,11 +131,12 @@ def _without_cookies(line: bytes, names: Collection[bytes], found: ShownCredenti
     name, _, value = line.partition(b":")
     pairs = members(value, _MAX_COOKIES, b";")
     ours = [pair for pair in pairs if pair.partition(b"=")[0] in names]
-    if not ours:
+    if not ours and len(pairs) < _MAX_COOKIES:
         return line
-    # The first one is the most specific (RFC 6265 5.4).
-    value = ours[0].partition(b"=")[2]
-    found.cookie = found.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
+    if ours:
+        # The first one is the most specific (RFC 6265 5.4).
+        value = ours[0].partition(b"=")[2]
+        found.cookie = found.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
     others = [pair for pair in pairs if pair.partition(b"=")[0] not in names]
     # It may be marked as one that is not compressed (http2_fields.py).
     return type(line)(b"%b: %b" % (name, b"; ".join(others))) if others else b""

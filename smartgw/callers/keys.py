@@ -11,6 +11,7 @@ from hashlib import sha256
 from typing import Final
 
 from smartgw.callers.consumer import CallerRefusal, Consumer, ConsumerKind
+from smartgw.callers.scopes import EVERYTHING
 from smartgw.callers.terms import UnitBudgets
 from smartgw.errors import Reason
 from smartgw_hosts.protocol.enrolment import allows
@@ -44,7 +45,7 @@ class ApiKey:
     key_id: str
     digest: str
     apps: tuple[str, ...]
-    scopes: tuple[str, ...] = ("* /*",)
+    scopes: tuple[str, ...] = (EVERYTHING,)
     models: tuple[str, ...] = ("*",)
     groups: tuple[str, ...] = ()
     budget: UnitBudgets | None = None
@@ -100,10 +101,14 @@ def judge_key(
     is_before = hmac.compare_digest(digest, before)
     if key is None or not (is_present or is_before) or key.tenant != tenant:
         return CallerRefusal(Reason.UNAUTHORIZED)
-    ends = key.expires
-    if not is_present and key.before is not None:
-        ends = key.before[1] if ends is None else min(ends, key.before[1])
-    return refusal_of(key, ends, app_id, now)
+    return refusal_of(key, end_of(key, text), app_id, now)
+
+
+def end_of(key: ApiKey, text: str) -> float | None:
+    """Return when one of the two texts of a key ends, in Unix seconds. None: never."""
+    if key.before is None or digest_of(text) == key.digest:
+        return key.expires
+    return key.before[1] if key.expires is None else min(key.expires, key.before[1])
 
 
 def refusal_of(key: ApiKey, ends: float | None, app_id: str, now: float) -> CallerRefusal | None:

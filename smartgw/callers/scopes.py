@@ -11,6 +11,7 @@ from typing import Final
 
 from smartgw_hosts.http.syntax import is_token
 
+EVERYTHING: Final = "* /*"
 MAX_SCOPE: Final = 1_024
 """Characters of a scope."""
 _ALL: Final = b"/"

@@ -53,11 +53,17 @@ class UnitBudgets:
         app: of all callers together.
         caller: of each caller.
         day: of each caller in a day (UTC).
+        smallest: the units that fit into all of them when they are empty, None for any number.
     """
 
     app: int | None = None
     caller: int | None = None
     day: int | None = None
+    smallest: int | None = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        known = [units for units in (self.app, self.caller, self.day) if units is not None]
+        object.__setattr__(self, "smallest", min(known, default=None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,15 +129,13 @@ class AppTerms:
     catalogue: Catalogue | None = None
     asks: bool = field(init=False)
     """Credentials are the gateway's affair here, not the app's."""
+    is_free: bool = field(init=False)
+    """Calls cost nothing, and may be anything."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "asks", bool(self.keys or self.sessions or self.issuers))
-
-    @property
-    def is_free(self) -> bool:
-        """Whether calls cost nothing, and may be anything."""
-        plain = self.protocol is AppProtocol.HTTP
-        return plain and self.budget is None and self.max_body is None
+        unbounded = self.budget is None and self.max_body is None
+        object.__setattr__(self, "is_free", unbounded and self.protocol is AppProtocol.HTTP)
 
     @property
     def closed(self) -> bool:

@@ -13,6 +13,8 @@ from smartgw.callers.terms import LlmTerms
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
 """Members of all objects that are open at once."""
+_NAME_BYTES: Final = 256
+"""Memory that a known name takes at most, beside its text."""
 MAX_TEXT: Final = 4_096
 """Bytes of a name."""
 MAX_SCALAR: Final = 1_000
@@ -34,8 +36,8 @@ _BLANKS: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
 _NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?+(?:[eE][-+]?+[0-9]++)?+"
 _SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
-_NUMBERS: Final = re.compile(rb"(?:" + _NUMBER + rb"[ \t\n\r]*+,[ \t\n\r]*+)++")
-_CONTROL: Final = re.compile(rb"[\x00-\x1f]")
+_NUMBERS: Final = re.compile(rb"(?:(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
+_CONTROLS: Final = bytes(range(0x20))
 _ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
 _LONGEST_ESCAPE: Final = 6
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
@@ -125,6 +127,11 @@ class BodyReader:
         self._coded = True
         self._url = True
 
+    @property
+    def memory(self) -> int:
+        """The bytes that the known names take now, beside their text."""
+        return _NAME_BYTES * max(self._names, len(self.members))
+
     def prompt(self, terms: LlmTerms) -> int:
         """Return the tokens that the prompt has at most, by its bytes."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
@@ -156,8 +163,6 @@ class BodyReader:
         self._rest = data[self._at :] + tail
         self._place += self._at
         self._at = 0
-        if len(self._rest) > MAX_SCALAR:
-            raise BadCall("the body has a number of too many digits")
 
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
@@ -253,6 +258,8 @@ class BodyReader:
         if word is None:
             raise self._no_json()
         end = word.end()
+        if end - at > MAX_SCALAR:
+            raise BadCall("the body has a number of too many digits")
         if end == len(data):
             return
         if not self._open or _SCALAR.fullmatch(data, at, end) is None:
@@ -360,9 +367,7 @@ def _whole_characters(data: bytes) -> int:
 
 
 def _has_control(text: bytes) -> bool:
-    """Return whether a string has a control character. Base64 is passed over quickly."""
-    rest = text.translate(None, _BASE64) if len(text) > _LONG else text
-    return _CONTROL.search(rest) is not None
+    return len(text.translate(None, _CONTROLS)) < len(text)
 
 
 def _unescaped(text: bytes, *, closed: bool) -> tuple[bytes, int]:

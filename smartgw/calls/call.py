@@ -7,7 +7,7 @@ from smartgw.callers.terms import AppTerms, TokenWeights, UnitBudgets
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.operations import CallFormat
-from smartgw.calls.plan import CallPlan, smallest
+from smartgw.calls.plan import CallPlan
 from smartgw.calls.usage import Settled, UsageReader, settle
 
 _NO_WEIGHTS: Final = TokenWeights()
@@ -24,6 +24,7 @@ class MeteredCall:
         budget: the capacities that count for this caller.
         holding: the body is being held, and nothing else happens before its end.
         body: the body of a call of a model, until its answer begins.
+        room: the bytes that it has of the room for held bodies.
         plan: what the host gets instead of the client's members.
         pointer: the JSON pointer of the member that is wrong in a refused call.
         asked: budgets are being charged.
@@ -37,7 +38,7 @@ class MeteredCall:
 
     __slots__ = (
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
-        *("settled", "taken", "terms", "units", "usage", "whole"),
+        *("room", "settled", "taken", "terms", "units", "usage", "whole"),
     )
 
     def __init__(
@@ -49,6 +50,7 @@ class MeteredCall:
         self.budget = _budget(terms, consumer)
         self.holding = self.asked = self.whole = False
         self.body: HeldBody | None = None
+        self.room = 0
         self.plan: CallPlan | None = None
         self.pointer = ""
         self.charged: CallerBudgets | None = None
@@ -65,7 +67,7 @@ class MeteredCall:
     @property
     def most(self) -> int | None:
         """The units that any call may reserve, or None."""
-        return smallest(self.budget)
+        return self.budget.smallest
 
     def passing(self, payload: bytes) -> bytes:
         """Read a part of the answer. Return what the client gets now."""
@@ -94,4 +96,5 @@ def _budget(terms: AppTerms, consumer: Consumer | None) -> UnitBudgets:
     budget = terms.budget or _NO_BUDGETS
     if consumer is None or consumer.budget is None:
         return budget
-    return UnitBudgets(budget.app, consumer.budget.caller, consumer.budget.day)
+    own = consumer.budget
+    return UnitBudgets(budget.app, own.caller or budget.caller, own.day or budget.day)

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from smartgw.admission.budgets import Budget, Left
+from smartgw.admission.budgets import Budget
+from smartgw.admission.span import SECOND
 from smartgw.callers.terms import UnitBudgets
 
 CALLER_DAY: Final = "caller-day"
@@ -11,6 +12,20 @@ _DAY: Final = 86_400
 _MINUTE: Final = 60
 _USUAL: Final = 5
 """Rate limit fields of an app's response, the last two of them for all windows together."""
+
+
+class _BudgetFields:
+    """The fields of one budget, up to the numbers that change."""
+
+    __slots__ = ("item", "limit", "limit_line", "remaining", "reset")
+
+    def __init__(self, name: bytes, limit: int, field: bytes) -> None:
+        """`field`: what its own fields begin with, empty if it has none."""
+        self.limit = limit
+        self.item = b', "%b";r=' % name
+        self.limit_line = b"%b-Limit: %d" % (field, limit) if field else b""
+        self.remaining = field + b"-Remaining: "
+        self.reset = field + b"-Reset: "
 
 
 class CallerBudgets:
@@ -21,7 +36,7 @@ class CallerBudgets:
         budgets: the charge of one unit.
     """
 
-    __slots__ = ("_names", "_policy", "_rest", "budgets", "limits")
+    __slots__ = ("_fields", "_policy", "budgets", "limits")
 
     def __init__(self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-") -> None:
         """`caller`: a word without spaces that no other caller has.
@@ -30,8 +45,8 @@ class CallerBudgets:
         """
         self.limits = limits
         budgets: list[Budget] = []
-        self._names: list[bytes] = []
-        self._policy = self._rest = b""
+        self._fields: list[_BudgetFields] = []
+        self._policy = b""
         for name, who, limit, field in (
             ("caller-units", caller, limits.caller, b"X-RateLimit-Identity"),
             ("app-units", model, limits.app, b""),
@@ -40,32 +55,32 @@ class CallerBudgets:
             if limit is not None:
                 refills = name != CALLER_DAY
                 budgets.append(Budget((name, app_id, who), limit, None, 1, refills=refills))
-                self._names.append(field)
+                self._fields.append(_BudgetFields(name.encode(), limit, field))
                 seconds = _MINUTE if refills else _DAY
                 self._policy += b', "%b";q=%d;w=%d' % (name.encode(), limit, seconds)
-                self._rest += b', "%b";r=%%d;t=%%d' % name.encode()
         self.budgets = tuple(budgets)
 
     def charge(self, units: int) -> tuple[Budget, ...]:
         """Return the budgets for a call that costs so many units."""
         if units == 1:
             return self.budgets
-        return tuple([Budget(b.key, b.limit, None, units, refills=b.refills) for b in self.budgets])
+        return tuple([budget.costing(units) for budget in self.budgets])
 
-    def fields(self, known: Sequence[bytes], lefts: Sequence[Left]) -> list[bytes]:
+    def fields(self, known: Sequence[bytes], results: Sequence[int]) -> list[bytes]:
         """Return the rate limit fields of a response with what is left of these budgets.
 
-        `known`: those of the app's own limit.
+        Args:
+            known: those of the app's own limit.
+            results: for each budget, the used units and the microseconds until they change.
         """
-        lines = list(known)
-        numbers: list[int] = []
-        for name, left in zip(self._names, lefts, strict=True):
-            numbers += (left.remaining, left.reset)
-            if name:
-                lines.append(b"%b-Limit: %d" % (name, left.limit))
-                lines.append(b"%b-Remaining: %d" % (name, left.remaining))
-                lines.append(b"%b-Reset: %d" % (name, left.reset))
+        lines, items = list(known), b""
+        for place, each in enumerate(self._fields):
+            left = b"%d" % max(0, each.limit - results[2 * place])
+            seconds = b"%d" % -(-results[2 * place + 1] // SECOND)
+            items = b"%b%b%b;t=%b" % (items, each.item, left, seconds)
+            if each.limit_line:
+                lines += (each.limit_line, each.remaining + left, each.reset + seconds)
         if len(known) == _USUAL:
             lines[3] += self._policy
-            lines[4] += self._rest % tuple(numbers)
+            lines[4] += items
         return lines

@@ -12,6 +12,9 @@ _MAX_WORD: Final = 16
 """Bytes of an event that is no JSON."""
 _DATA: Final = b"data:"
 _LINE_END: Final = re.compile(rb"[\r\n]")
+_EVENT_END: Final = re.compile(rb"\n\r?\n|\n\r|\r\r")
+_USAGE: Final = re.compile(rb'usage"(?!: ?null)')
+_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 _ENDS: Final = (b"\n\n", b"\r\n\r\n")
 _RETURN: Final = 0x0D
 _FEED: Final = 0x0A
@@ -29,7 +32,7 @@ class EventStream:
 
     __slots__ = (
         *("_begun", "_held", "_held_size", "_hidden", "_hides", "_in_data", "_line", "_members"),
-        *("_read", "_returned", "_wanted", "_words"),
+        *("_mark", "_read", "_returned", "_wanted", "_words"),
     )
 
     def __init__(
@@ -40,6 +43,7 @@ class EventStream:
         self._words = words
         self._read = read
         self._hides = hides
+        self._mark = _BYTE_ORDER_MARK  # what may still come of it
         self._line = b""  # the beginning of the present line
         self._in_data = False
         self._members: MemberReader | None = None  # None before the first data of an event
@@ -51,6 +55,8 @@ class EventStream:
 
     def feed(self, payload: bytes) -> bytes:
         """Read the next part of the stream. Return what the client gets now."""
+        if self._mark:
+            return self._feed_first(payload)
         new = self._members is None and not (self._line or self._held_size or self._returned)
         if new and payload.endswith(_ENDS) and not self._tells(payload):
             return payload
@@ -63,6 +69,11 @@ class EventStream:
                     begin += 1  # with the event that it ends
                 at += 1
                 continue
+            self._returned = False
+            if at == begin and (new or at):
+                at = self._behind_plain(payload, at)
+                passing.append(payload[begin:at])
+                begin = at
             match = _LINE_END.search(payload, at)
             end = len(payload) if match is None else match.start()
             self._take(payload[at:end])
@@ -87,9 +98,26 @@ class EventStream:
         self._end_event(passing, b"")
         return b"".join(passing) if self._hides else b""
 
+    def _feed_first(self, payload: bytes) -> bytes:
+        """Read a part that may begin with the byte order mark, or with the rest of it."""
+        first = payload[: len(self._mark)]
+        if not self._mark.startswith(first):
+            self._mark = b""
+            return self.feed(payload)
+        self._mark = self._mark[len(first) :]
+        return first if self._mark else first + self.feed(payload[len(first) :])
+
+    def _behind_plain(self, payload: bytes, at: int) -> int:
+        """Return the end of the whole events from this place on that need not be read."""
+        while (match := _EVENT_END.search(payload, at)) is not None:
+            if self._tells(payload[at : match.end()]) or payload[match.end() - 1] == _RETURN:
+                break
+            at = match.end()
+        return at
+
     def _tells(self, payload: bytes) -> bool:
         """Return whether an event may have usage, or end the stream."""
-        if b"usage" in payload and payload.count(b"usage") > payload.count(b'"usage":null'):
+        if _USAGE.search(payload) is not None:
             return True
         for word in self._words:  # noqa: SIM110 - `any` is slower
             if word in payload:

@@ -1,7 +1,9 @@
 """Holds the body of a call, and changes members of it (contract 14.12, 14.14)."""
 
 import json
-from collections.abc import Mapping
+import math
+from collections import deque
+from collections.abc import Mapping, MutableSequence
 from typing import Final
 
 from smartgw.callers.terms import LlmTerms
@@ -9,6 +11,8 @@ from smartgw.calls.body_reader import BadCall, BodyReader
 
 MISSING: Final = object()
 """Stands for a member that a body does not have."""
+STEP: Final = 16_384
+"""Bytes that are read at a time: about as much work as a few requests."""
 _PART: Final = 4_096
 """Bytes of a part at least. A million small ones would take much memory and time."""
 _MAX_VALUE: Final = 65_536
@@ -18,35 +22,56 @@ _MAX_VALUE: Final = 65_536
 class HeldBody:
     """The body of a call. Pass all of it to `feed`, then call `finish`.
 
-    Only of a JSON body members are known.
+    Only of a JSON body members are known. `read_on` does the work of `finish` in small steps.
 
     Attributes:
         parts: the body.
         size: its length in bytes.
     """
 
-    __slots__ = ("_is_json", "_reader", "parts", "size")
+    __slots__ = ("_at", "_is_json", "_reader", "_unread", "parts", "size")
 
     def __init__(self, *, is_json: bool = True) -> None:
         self.parts: list[bytes] = []
         self.size = 0
         self._is_json = is_json
         self._reader = BodyReader()
+        self._unread: deque[bytes] = deque()
+        self._at = 0  # in the first of these
 
     def feed(self, data: bytes) -> None:
-        """Take the next part. Raises BadCall as soon as the body cannot be strict JSON."""
-        if self.parts and len(self.parts[-1]) < _PART:
-            self.parts[-1] += data
-        else:
-            self.parts.append(data)
+        """Take the next part."""
+        _append(self.parts, data)
         self.size += len(data)
         if self._is_json:
-            self._reader.feed(data)
+            _append(self._unread, data)
+
+    @property
+    def is_read(self) -> bool:
+        """Whether all that has come is read."""
+        return not self._unread
+
+    def read_on(self) -> None:
+        """Read up to STEP bytes more. Raises BadCall as soon as the body cannot be strict JSON."""
+        if self._unread:
+            part, start = self._unread[0], self._at
+            self._at += STEP
+            if self._at >= len(part):
+                self._unread.popleft()
+                self._at = 0
+            self._reader.feed(part[start : start + STEP])
 
     def finish(self) -> None:
-        """Handle the end of the body. Raises BadCall if it is not complete."""
+        """Read the rest. Raises BadCall if the body is no complete, strict JSON."""
+        while self._unread:
+            self.read_on()
         if self._is_json:
             self._reader.finish()
+
+    @property
+    def memory(self) -> int:
+        """The bytes that it takes. A body of many short names takes many times its size."""
+        return self.size + self._reader.memory
 
     def prompt(self, terms: LlmTerms) -> int:
         """Return the tokens that the prompt has at most, by its bytes (contract 14.13)."""
@@ -64,7 +89,10 @@ class HeldBody:
             return MISSING
         if place[1] - place[0] > _MAX_VALUE:
             raise BadCall(f"{name} is longer than {_MAX_VALUE} bytes", f"/{name}")
-        value: object = json.loads(b"".join(self._cut(*place)))
+        try:
+            value: object = json.loads(b"".join(self._cut(*place)), parse_float=_finite)
+        except (ValueError, RecursionError):
+            raise BadCall(f"{name} has a number or a depth out of range", f"/{name}") from None
         return value
 
     def changed(self, members: Mapping[str, object]) -> list[bytes]:
@@ -99,6 +127,21 @@ class HeldBody:
                 found.append(part[first:last])
             at += len(part)
         return found
+
+
+def _append(parts: MutableSequence[bytes], data: bytes) -> None:
+    if parts and len(parts[-1]) < _PART:
+        parts[-1] += data
+    else:
+        parts.append(data)
+
+
+def _finite(text: str) -> float:
+    """Return a number that can be written as JSON again. Raises ValueError."""
+    number = float(text)
+    if math.isinf(number):
+        raise ValueError("out of range")
+    return number
 
 
 def _text(value: object) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from smartgw.callers.terms import CAPS, LlmTerms, TokenWeights, UnitBudgets
+from smartgw.callers.terms import CAPS, LlmTerms, TokenWeights
 from smartgw.calls.body_reader import BadCall
 from smartgw.calls.held_body import MISSING, HeldBody
 from smartgw.calls.operations import CallFormat
@@ -35,14 +35,6 @@ class CallPlan:
     changes: Mapping[str, object] = field(default_factory=dict)
     asks_cap: bool = False
     hides_usage: bool = False
-
-
-def smallest(budget: UnitBudgets | None) -> int | None:
-    """Return the units that fit into all budgets when they are empty, or None for any number."""
-    if budget is None:
-        return None
-    known = [units for units in (budget.app, budget.caller, budget.day) if units is not None]
-    return min(known, default=None)
 
 
 def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:

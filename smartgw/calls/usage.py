@@ -39,12 +39,14 @@ class TokenCounts:
     output: int
 
 
-@dataclass(frozen=True, slots=True)
 class Settled:
     """What a call costs in the end. `tokens` is None if no valid usage tells that."""
 
-    units: int
-    tokens: TokenCounts | None = None
+    __slots__ = ("tokens", "units")
+
+    def __init__(self, units: int, tokens: TokenCounts | None = None) -> None:
+        self.units = units
+        self.tokens = tokens
 
 
 def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | None:
@@ -142,7 +144,9 @@ class UsageReader:
         """Read a part of the usage of `messages`, which repeats what it does not change."""
         if isinstance(usage, dict):
             new = {name: value for name, value in usage.items() if value is not None}
-            self._merged |= new
+            call = self._call
+            counted = (call.input, call.output, *call.more, "total_tokens")
+            self._merged |= {name: new[name] for name in counted if name in new}
             self._complete = self._complete or (last and bool(new))
             self._take(self._merged)
             self._valid = self._valid and self._complete

@@ -20,7 +20,7 @@ from smartgw.cli.endpoint import (
     name_silent,
 )
 from smartgw.cli.layout import beside, show, table, tell, width
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import argument, key_id
 from smartgw.cli.status import problems_list
 from smartgw.cli.suggest import nearest
 
@@ -60,7 +60,7 @@ ARGUMENTS = (
     argument(
         "--header", metavar="'NAME: VALUE'", help="one more header, such as the browser's Cookie"
     ),
-    argument("--key", metavar="ID", help="the id of the caller's API key"),
+    argument("--key", metavar="ID", type=key_id, help="the id of the caller's API key"),
     *GATEWAY,
 )
 

@@ -17,7 +17,7 @@ from smartgw.cli.endpoint import (
     outdated,
 )
 from smartgw.cli.layout import beside, listing, tell
-from smartgw.cli.parser import argument, between
+from smartgw.cli.parser import argument, between, key_id
 
 HELP = "make API keys for callers of apps; list, change, rotate and revoke them"
 EXAMPLES = f"""\
@@ -120,7 +120,12 @@ def _members(key: Mapping[str, Any]) -> Iterator[str]:
         yield from beside(f"{name:<14} ", "-" if value in (None, "") else str(value))
 
 
-_KEY = argument("key", metavar="KEY", help="the key's id: the 12 characters behind sgw_")
+_KEY = argument(
+    "key",
+    metavar="KEY",
+    type=key_id,
+    help="the key's id, the 12 characters behind sgw_; or its text",
+)
 
 
 def _some(flag: str, name: str, metavar: str, text: str, **more: Any) -> Any:

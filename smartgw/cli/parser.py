@@ -75,6 +75,14 @@ def app_address(text: str) -> Address:
     return found
 
 
+def key_id(text: str) -> str:
+    """Return the id in the text of an API key, so that no request has its secret.
+
+    Other words stay as they are.
+    """
+    return text.split("_")[1] if text.startswith("sgw_") else text
+
+
 def between(low: int, high: int) -> Callable[[str], int]:
     """Return a type for argparse: a number within these limits."""
 

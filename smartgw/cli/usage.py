@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 
 from smartgw.cli.endpoint import GATEWAY, WHERE, ask_any, done, endpoints
 from smartgw.cli.layout import listing, tell
-from smartgw.cli.parser import argument
+from smartgw.cli.parser import argument, key_id
 
 HELP = "show what callers have used, day by day"
 EXAMPLES = f"""\
@@ -19,7 +19,9 @@ examples:
 
 ARGUMENTS = (
     argument("--app", default="", help="of this app only"),
-    argument("--caller", default="", help="of this caller only, such as the id of a key"),
+    argument(
+        "--caller", default="", type=key_id, help="of this caller only, such as the id of a key"
+    ),
     argument("--from", dest="first", default="", metavar="DAY", help="by default a week ago"),
     argument("--to", dest="last", default="", metavar="DAY", help="by default today"),
     *GATEWAY,

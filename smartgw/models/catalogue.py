@@ -83,6 +83,15 @@ def draw(deployments: Sequence[Deployment], number: float) -> Deployment:
     return deployments[bisect_right(shares, number * shares[-1])]
 
 
+def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> list[Deployment]:
+    """Return these deployments in an order that is drawn by weight. All weights are above 0."""
+    left, drawn = [*deployments], []
+    while left:
+        drawn.append(draw(left, number()))
+        left.remove(drawn[-1])
+    return drawn
+
+
 def listed(app_id: str, model: str) -> dict[str, Any]:
     """Return a model as OpenAI's API lists it. `app_id` is the catalogue's."""
     return {"id": model, "object": "model", "created": 0, "owned_by": app_id}
@@ -110,7 +119,7 @@ def read_catalogue(value: object) -> Catalogue | None:
         if len({one.deployment_id for one in models[name]}) < len(models[name]):
             members.refuse(name, "has two deployments with the same id")
     default = form.value("default")
-    if default is not None and default not in models:
+    if default is not None and not (isinstance(default, str) and default in models):
         form.refuse("default", "is none of the models")
     form.end()
     if faults:

@@ -117,9 +117,11 @@ class TrafficCounts:
 
     def call(self, key: CallKey, numbers: list[int]) -> None:
         """Add numbers of `calls`."""
-        if key not in self.calls and len(self.calls) >= MAX_KEYS:
-            key = (OTHER, OTHER, *key[2:])
-        known = self.calls.setdefault(key, [0] * len(numbers))
+        known = self.calls.get(key)
+        if known is None:
+            if len(self.calls) >= MAX_KEYS:
+                key = (OTHER, OTHER, *key[2:])
+            known = self.calls.setdefault(key, [0] * len(numbers))
         for place, number in enumerate(numbers):
             known[place] += number
 

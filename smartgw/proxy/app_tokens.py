@@ -115,7 +115,19 @@ class AppTokens:
             if now < issuer.asked_at + OLD_SECONDS:
                 self._refresh(issuer, now)
                 return self._settle(exchange, verified, terms, optional=optional)
-        token = credential.decode("ascii")
+        return self._verify(exchange, credential.decode("ascii"), digest, terms, then, optional)
+
+    def _verify(
+        self,
+        exchange: Exchange,
+        token: str,
+        digest: bytes,
+        terms: AppTerms,
+        then: Then,
+        optional: bool,
+    ) -> CallerRefusal | FilterAction | None:
+        """Identify the caller by a token that is new, or whose issuer's keys are old."""
+        now = time.monotonic()
         found = claimed(token)
         known = None if isinstance(found, Refusal) else self._issuers.get(found.issuer)
         if known is None or isinstance(found, Refusal):
@@ -168,7 +180,7 @@ class AppTokens:
 
     def _refresh(self, issuer: _KnownIssuer, now: float) -> None:
         if now >= issuer.asked_at + FRESH_SECONDS and not issuer.asking:
-            self._ask(issuer, None, lambda good: None)
+            self._ask(issuer, None, _nobody)
 
     def _ask(self, issuer: _KnownIssuer, kid: str | None, told: Callable[[bool], None]) -> None:
         """Ask for the keys of an issuer. `told` gets whether they are up to date."""
@@ -204,3 +216,7 @@ class AppTokens:
         known.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
         known.content = content
         self._verified.clear()
+
+
+def _nobody(good: bool) -> None:
+    """Ignore whether the keys are up to date."""

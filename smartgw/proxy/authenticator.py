@@ -9,8 +9,16 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.consumer import WRONG_KIND, CallerRefusal, Consumer, ConsumerKind, is_for
 from smartgw.callers.credentials import SUBPROTOCOL, ShownCredential, has_key, shown, without_keys
-from smartgw.callers.keys import DEFAULT_TENANT, PREFIX, ApiKey, id_in, judge_key, refusal_of
-from smartgw.callers.scopes import may_use
+from smartgw.callers.keys import (
+    DEFAULT_TENANT,
+    PREFIX,
+    ApiKey,
+    end_of,
+    id_in,
+    judge_key,
+    refusal_of,
+)
+from smartgw.callers.scopes import EVERYTHING, may_use
 from smartgw.callers.terms import AppTerms
 from smartgw.errors import Reason
 from smartgw.plugins import consumers
@@ -38,6 +46,17 @@ _OUT_OF_SCOPE: Final = CallerRefusal(
 )
 
 
+class _ValidText:
+    """The text of a key that has opened an app. `ends` is in Unix seconds."""
+
+    __slots__ = ("consumer", "ends", "scopes")
+
+    def __init__(self, key: ApiKey, consumer: Consumer, ends: float | None) -> None:
+        self.consumer = consumer
+        self.ends = ends
+        self.scopes = None if EVERYTHING in key.scopes else key.scopes
+
+
 class Authenticator:
     """Knows the API keys, and asks for those of issuers.
 
@@ -48,10 +67,11 @@ class Authenticator:
 
     def __init__(self, handler: ExchangeHandler) -> None:
         self._handler = handler
+        self._then: Then = self._go_on
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # What was judged before, for clients repeat their fields and show one key many times.
         self._fields: dict[tuple[bytes, ...], ShownCredential] = {}
-        self._opened: dict[tuple[str, str, str], tuple[ApiKey, Consumer]] = {}
+        self._opened: dict[tuple[bytes, str, str], _ValidText] = {}
         self._tokens: AppTokens | None = None
         self._cookies: frozenset[bytes] = frozenset()
         self._auth: AuthConfig | None = None
@@ -73,6 +93,8 @@ class Authenticator:
 
     def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
         """Apply changed and removed API keys."""
+        if changes:
+            self._opened.clear()
         for key_id, key in changes.items():
             if key is None:
                 self._keys.pop(key_id, None)
@@ -90,7 +112,7 @@ class Authenticator:
                 self._keep_ours(exchange)
                 return None
             terms = _ANY
-        found = self.identify(exchange, terms, self._go_on)
+        found = self.identify(exchange, terms, self._then)
         return found if isinstance(found, FilterAction) else self._told(exchange, found)
 
     def identify(
@@ -118,7 +140,7 @@ class Authenticator:
         if found.subprotocol:
             exchange.subprotocol = SUBPROTOCOL + credential
         if credential.startswith(_PREFIX):
-            return self._by_key(exchange, terms, credential.decode("ascii"), optional=optional)
+            return self._by_key(exchange, terms, credential, optional=optional)
         if self._tokens is None:
             assert self._auth is not None
             if not _issuers(self._auth) or self.source is None:
@@ -189,35 +211,41 @@ class Authenticator:
         return refusal if refusal is not None or terms.keys or terms.anyone else WRONG_KIND
 
     def _by_key(
-        self, exchange: Exchange, terms: AppTerms, text: str, *, optional: bool
+        self, exchange: Exchange, terms: AppTerms, text: bytes, *, optional: bool
     ) -> CallerRefusal | None:
-        vhost, request, now = exchange.vhost, exchange.request, time.time()
+        vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
-        tenant = vhost.tenant or DEFAULT_TENANT
-        asked = text, vhost.app_id, tenant
-        known = self._opened.get(asked)
-        if known is None or self._keys.get(known[0].key_id) is not known or _ends(known[0], now):
-            key_id = id_in(text)
-            known = None if key_id is None else self._keys.get(key_id)
-            key = None if known is None else known[0]
-            refusal = judge_key(text, key, vhost.app_id, tenant, now)
-            if refusal is not None or known is None:
-                return refusal
+        asked = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
+        valid = self._opened.get(asked)
+        if valid is None or (valid.ends is not None and time.time() >= valid.ends):
+            judged = self._judge(exchange, text.decode("ascii"), asked[1], asked[2])
+            if not isinstance(judged, _ValidText):
+                return judged
             if len(self._opened) >= _MAX_OPENED:
                 self._opened.clear()
-            self._opened[asked] = known
-        key, consumer = known
-        if not may_use(key.scopes, request.method, request.target):
+            valid = self._opened[asked] = judged
+        exchange.consumer = valid.consumer
+        if valid.scopes is not None and not may_use(valid.scopes, request.method, request.target):
             return _OUT_OF_SCOPE
-        if not (terms.keys or optional):
-            return WRONG_KIND
-        exchange.consumer = consumer
-        return None
+        return None if optional or terms.keys else WRONG_KIND
+
+    def _judge(
+        self, exchange: Exchange, text: str, app_id: str, tenant: str
+    ) -> _ValidText | CallerRefusal:
+        """Judge the text of a key. The log names who has the right one, even if it is refused."""
+        known = self._keys.get(id_in(text) or "")
+        refusal = judge_key(text, None if known is None else known[0], app_id, tenant, time.time())
+        if known is None or refusal == _UNAUTHORIZED:
+            return _UNAUTHORIZED
+        key, exchange.consumer = known
+        return refusal or _ValidText(key, known[1], end_of(key, text))
 
     def _hold(self, exchange: Exchange, terms: AppTerms | None) -> CallerRefusal | None:
         """Hold what another gateway says of the caller against our own records (14.2)."""
         mark = exchange.mark
         assert mark is not None
+        if self.stale and terms is not None and terms.closed:
+            return _STALE
         consumer = mark.consumer
         if consumer is not None and consumer.kind is ConsumerKind.KEY:
             key, consumer = self._keys.get(consumer.name, (None, None))
@@ -251,12 +279,6 @@ class Authenticator:
 
     def _go_on(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
         self._handler.resume(exchange, self._told(exchange, refusal))
-
-
-def _ends(key: ApiKey, now: float) -> bool:
-    """Return whether a text of this key may have ended since it was judged."""
-    over = key.expires is not None and now >= key.expires
-    return over or (key.before is not None and now >= key.before[1])
 
 
 def _has_door(routed: Routed | None) -> bool:

@@ -4,26 +4,29 @@ A call is charged before the first attempt at a host of this cluster, and settle
 hosts it took.
 """
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
-from smartgw.admission.budgets import Charged, ChargeOutcome, Refused, Unavailable, identity_key
+from smartgw.admission.budgets import Charged, identity_key
 from smartgw.admission.meter import Meter
+from smartgw.admission.shared_counters import BROKEN
 from smartgw.admission.sharing import holder_of
+from smartgw.admission.span import SECOND
 from smartgw.callers.consumer import may_ask
-from smartgw.callers.terms import OPEN, AppTerms
+from smartgw.callers.terms import OPEN, AppProtocol
 from smartgw.calls.body_reader import BadCall
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
-from smartgw.calls.held_body import HeldBody
+from smartgw.calls.held_body import STEP, HeldBody
 from smartgw.calls.operations import find_operation, model_in, paths_of
 from smartgw.calls.plan import plan
 from smartgw.calls.requested_model import is_form, requested_model
 from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
-from smartgw.errors import Reason
+from smartgw.errors import Reason, counted
 from smartgw.plugins.body import too_large
 from smartgw.proxy.catalogues import Catalogues, content_type
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
 
 _MOST_KNOWN: Final = 16_384
 """Callers whose budgets are kept, to be spared work."""
-_MINUTE: Final = 60
+_HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
 _EVENTS: Final = b"text/event-stream"
 _MAX_FIELDS: Final = 1_000
@@ -70,9 +73,12 @@ class CallMeter:
 
     def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Find out what a request costs. Returns as a filter does: a held body takes time."""
-        answer = self._catalogues.answer(exchange)
-        if answer is not None:
-            return answer
+        assert exchange.vhost is not None
+        terms = exchange.vhost.policy.terms
+        if terms is not None and terms.catalogue is not None:
+            answer = self._catalogues.answer(exchange, terms.catalogue)
+            if answer is not None:
+                return answer
         call, request = self.foresee(exchange), exchange.request
         if not isinstance(call, MeteredCall):
             return call
@@ -80,9 +86,11 @@ class CallMeter:
         if terms.max_body is not None and max(request.length, exchange.received) > terms.max_body:
             exchange.detail = too_large(terms.max_body)
             return Reason.BODY_TOO_LARGE
-        if terms.llm is not None and _names_model(request.target):
+        if terms.llm is None:
+            return None
+        if _names_model(request.target):
             return _bad(exchange, BadCall("a query cannot name the model"))
-        if call.format is None and terms.catalogue is None and not _hides_model(exchange, terms):
+        if call.format is None and terms.catalogue is None and not _hides_model(exchange):
             return None
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
@@ -97,6 +105,8 @@ class CallMeter:
         request = exchange.request
         if terms.is_free and (consumer is None or consumer.budget is None):
             return None
+        if terms.protocol is _HTTP:
+            return MeteredCall(terms, 1, consumer)
         operation = find_operation(terms, request.method, request.target)
         if operation is None:
             exchange.detail = f"the app has {paths_of(terms)}"
@@ -127,7 +137,7 @@ class CallMeter:
             if (reason := self._take(exchange, call, part)) is not None:
                 return reason
         if exchange.request_done:
-            return self._finish(exchange, call)
+            return self._finish(exchange, call) if call.body.is_read else FilterAction.WAIT
         if exchange.request.expect:
             exchange.request.expect = False
             exchange.downstream.send_interim(_continue())
@@ -136,7 +146,9 @@ class CallMeter:
 
     def body(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> bool:
         """Take a part of a body. Return whether it is held, or the request was refused."""
-        most = call.terms.max_body
+        most, routed = call.terms.max_body, exchange.routed
+        if call.holding and routed is not None and routed.most is not None:
+            most = routed.most if most is None else min(most, routed.most)
         if most is not None and exchange.received > most:
             self._handler.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(most))
             return True
@@ -147,19 +159,62 @@ class CallMeter:
         return call.holding
 
     def body_end(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Continue a request whose whole body is held now."""
+        """Continue a request whose whole body is held now, once all of it is read."""
+        if call.body is None or not call.body.is_read:
+            return
         reason = self._finish(exchange, call)
         if not exchange.stopped:
             self._handler.run(exchange, self._handler.resume, reason)
 
     def _take(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
-        assert call.body is not None
-        if not self._room.take(holder_of(exchange.client), len(payload)):
-            return Reason.OVERLOADED
+        """Hold a part of a body. A large body is read in steps, with other requests between."""
+        body = call.body
+        assert body is not None
+        was_read = body.is_read
+        body.feed(payload)
+        if body.size <= STEP:
+            return self._read(exchange, call, body)
+        if not body.is_read:
+            if was_read:
+                self._read_soon(exchange, call)
+            # Not behind the last part: nobody would notice that the client leaves.
+            if exchange.received < exchange.request.length:
+                exchange.downstream.pause_reading()
+        return self._take_room(exchange, call, body)
+
+    def _read_soon(self, exchange: Exchange, call: MeteredCall) -> None:
+        asyncio.get_running_loop().call_soon(self._handler.run, exchange, self._read_on, call)
+
+    def _read_on(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Do the next step of reading a large body."""
+        body = call.body
+        if body is None or exchange.stopped:
+            return
+        reason = self._read(exchange, call, body)
+        if reason is not None:
+            self._handler.give_up(exchange, reason, exchange.detail)
+        elif not body.is_read:
+            self._read_soon(exchange, call)
+        elif exchange.request_done:
+            self.body_end(exchange, call)
+        else:
+            exchange.downstream.resume_reading()
+
+    def _read(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
         try:
-            call.body.feed(payload)
+            body.read_on()
         except BadCall as error:
             return _bad(exchange, error)
+        return self._take_room(exchange, call, body)
+
+    def _take_room(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+        more = body.memory - call.room
+        if more <= 0:
+            return None
+        if not self._room.take(holder_of(exchange.client), more):
+            exchange.detail = "too many large calls are under way; send this one again"
+            return Reason.OVERLOADED
+        call.room += more
         return None
 
     def _finish(self, exchange: Exchange, call: MeteredCall) -> Reason | None:
@@ -209,8 +264,8 @@ class CallMeter:
         if not known.budgets:
             return True
         call.charged = known
-        outcome = self._meter.begin(known.charge(call.units), self._told, exchange)
-        return outcome is not None and self._judge(exchange, call, known, outcome)
+        told = self._meter.begin(known.charge(call.units), self._told, exchange)
+        return told is not None and self._judge(exchange, call, told[0], told[1])
 
     def _budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
         """Return the budgets of a caller. They are those of the app that it has asked for."""
@@ -220,7 +275,7 @@ class CallMeter:
         model = "" if deployed is None else deployed.model
         key = vhost.app_id, model, exchange.client if consumer is None else consumer.line
         known = self._known.get(key)
-        if known is None or known.limits != call.budget:
+        if known is None or (known.limits is not call.budget and known.limits != call.budget):
             if len(self._known) >= _MOST_KNOWN:
                 self._known.clear()
             word = identity_key(model) if model else "-"
@@ -228,34 +283,33 @@ class CallMeter:
             self._known[key] = known
         return known
 
-    def _told(self, exchange: Exchange, outcome: ChargeOutcome) -> None:
+    def _told(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
         """Continue a call whose charge took time."""
         call = exchange.call
         assert call is not None
         assert call.charged is not None
         if exchange.stopped:
-            if isinstance(outcome, Charged):
+            if not wait:
                 self._meter.settle(call.charged.budgets, -call.units, self._meter.now)
-        elif self._judge(exchange, call, call.charged, outcome):
+        elif self._judge(exchange, call, wait, results):
             self._handler.run(exchange, self._go_on)
 
     def _judge(
-        self, exchange: Exchange, call: MeteredCall, known: CallerBudgets, outcome: ChargeOutcome
+        self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
     ) -> bool:
-        """Return whether the call may go on. If not, refuse it."""
-        if not isinstance(outcome, Unavailable):
-            exchange.limits = known.fields(exchange.limits, outcome.left)
-        if isinstance(outcome, Charged):
+        """Return whether the call may go on, by the numbers of its charge. If not, refuse it."""
+        assert call.charged is not None
+        if wait == BROKEN:
+            self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
+            return False
+        exchange.limits = call.charged.fields(exchange.limits, results)
+        if not wait:
             call.taken = self._meter.now
             return True
-        if isinstance(outcome, Refused):
-            exchange.wait = outcome.wait or _MINUTE
-            exchange.detail = (
-                f"the call reserves {call.units:,} units, which fit in {exchange.wait} s"
-            )
-            self._handler.give_up(exchange, Reason.RATE_LIMITED)
-        else:
-            self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
+        exchange.wait = -(-wait // SECOND)
+        units = counted(call.units, "unit")
+        exchange.detail = f"the call needs {units}; its budgets have room in {exchange.wait} s"
+        self._handler.give_up(exchange, Reason.RATE_LIMITED)
         return False
 
     # ---- the host's answer ----
@@ -301,7 +355,7 @@ class CallMeter:
         """Forget the body of a call."""
         body, call.body = call.body, None
         if body is not None:
-            self._room.give_back(holder_of(exchange.client), body.size)
+            self._room.give_back(holder_of(exchange.client), call.room)
 
 
 def for_host(
@@ -347,11 +401,10 @@ def _names_model(target: bytes) -> bool:
     return any(unquote_to_bytes(each.partition(b"=")[0]).lower() == b"model" for each in fields)
 
 
-def _hides_model(exchange: Exchange, terms: AppTerms) -> bool:
+def _hides_model(exchange: Exchange) -> bool:
     """Return whether a body with a fixed price has to be read for its model (14.9)."""
     consumer = exchange.consumer
-    limited = terms.llm is not None and consumer is not None and consumer.is_limited
-    return limited and exchange.request.length != 0
+    return consumer is not None and consumer.is_limited and exchange.request.length != 0
 
 
 def _continue() -> ResponseHead:

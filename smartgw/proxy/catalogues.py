@@ -5,16 +5,16 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote, unquote_to_bytes
 
 from smartgw.callers.terms import LLM_GAP, LlmTerms
 from smartgw.errors import Reason
-from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose, draw, listed
+from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose, draw_all, listed
 from smartgw.models.salts import salts_of
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
-from smartgw.routing.snapshot import Snapshot
+from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw.transport.upstream.pool import Pools
@@ -55,20 +55,15 @@ class Catalogues:
         names = settings.proxy.cache_salt_field, settings.proxy.media_salt_field
         self._salt_names = tuple(name.encode() for name in names)
 
-    def answer(self, exchange: Exchange) -> Reason | FilterAction | None:
+    def answer(self, exchange: Exchange, catalogue: Catalogue) -> Reason | FilterAction | None:
         """Answer a request for the models of a catalogue. Return None for any other request.
 
         It makes no difference whether hosts are up.
         """
         request, vhost = exchange.request, exchange.vhost
         assert vhost is not None
-        catalogue = None if vhost.policy.terms is None else vhost.policy.terms.catalogue
         path = request.target.partition(b"?")[0]
-        if (
-            catalogue is None
-            or request.method not in (b"GET", b"HEAD")
-            or not path.startswith(_MODELS)
-        ):
+        if request.method not in (b"GET", b"HEAD") or not path.startswith(_MODELS):
             return None
         app_id, rest = vhost.app_id, path[len(_MODELS) :]
         found: object
@@ -88,18 +83,22 @@ class Catalogues:
 
     def choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
         """Choose the deployment for a call of a model. Return why there is none, or None."""
+        routed = exchange.routed = exchange.routed or Routed(None, ())
+        if routed.deployed is not None:  # a peer has chosen
+            routed.deployed.model = model
+            return None
         found = choose(catalogue, model, self._standing, random.random())
         if isinstance(found, Reason):
-            others = self._elsewhere(catalogue.models.get(model, ()))
-            if not others:
+            drawn = draw_all(self._elsewhere(catalogue.models.get(model, ())), random.random)
+            if not drawn:
                 return found
-            found = draw(others, random.random())
+        else:
+            drawn = [found]
         assert exchange.vhost is not None
-        salts = None
-        if self.identity is not None:
-            salts = salts_of(self.identity, exchange.vhost.app_id)
-        routed = exchange.routed = exchange.routed or Routed(None, ())
-        routed.deployed = self._deployed(model, found.app_id, found.deployment_id, salts)
+        app_id = exchange.vhost.app_id
+        salts = () if self.identity is None else salts_of(self.identity, app_id)
+        first, *others = [self._deployed(app_id, model, one, salts) for one in drawn]
+        routed.deployed, first.others = first, others
         return None
 
     def terms_for(self, exchange: Exchange, terms: LlmTerms) -> LlmTerms:
@@ -108,30 +107,41 @@ class Catalogues:
         assert exchange.routed.deployed is not None
         app = self._router.snapshot.app(exchange.routed.deployed.app_id)
         named = None if app is None or app.policy.terms is None else app.policy.terms.llm
-        if named is None or named.model is None:
-            return terms
-        return replace(terms, model=named.model)
+        model = None if named is None else named.model
+        # A call for the default names none, and a host's own default may be another tenant's.
+        return replace(terms, model=model or terms.model or exchange.routed.deployed.model)
 
     def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
         """Take over the choice of the peer that has forwarded a call.
 
-        `told` is the value of `x-smartgw-deployment`.
+        `told` is the value of `x-smartgw-deployment`: its id, two salts and the catalogue.
         """
-        deployment, *salts = told.decode("latin-1").split(" ")
+        deployment_id, *words = told.decode("latin-1").split(" ")
+        deployment = Deployment(check_id("deployment", deployment_id), mark.app_id)
+        catalogue_id = unquote(words[2]) if len(words) > 2 else ""
         exchange.gap = exchange.gap or LLM_GAP
         exchange.routed = Routed(None, ())
-        exchange.routed.deployed = self._deployed(
-            "", mark.app_id, check_id("deployment", deployment), salts
-        )
+        exchange.routed.deployed = self._deployed(catalogue_id, "", deployment, words[:2])
+
+    def called(self, deployed: DeployedCall, serving: VirtualHost) -> VirtualHost:
+        """Return the app whose limits and budgets count for a forwarded call (14.2).
+
+        That is its catalogue, unless this gateway knows none, or the deployment's app is off.
+        """
+        found = self._router.snapshot.app(deployed.catalogue_id)
+        return serving if found is None or serving.policy.state is not AppState.ACTIVE else found
 
     def _deployed(
-        self, model: str, app_id: str, deployment_id: str, salts: Sequence[str] | None
+        self, catalogue_id: str, model: str, deployment: Deployment, salts: Sequence[str]
     ) -> DeployedCall:
-        field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment_id.encode())
-        values = [salt.encode() for salt in salts or ()]
+        field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment.deployment_id.encode())
+        values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
+        # A gateway that forwards has an identity, and so it has salts.
+        link_line = b" ".join((field, *values, quote(catalogue_id).encode()))
         return DeployedCall(
-            model, app_id, deployment_id, [field, *lines], b" ".join((field, *values))
+            *(catalogue_id, model, deployment.app_id, deployment.deployment_id),
+            *([field, *lines], link_line),
         )
 
     def _standing(self, app_id: str) -> Standing:

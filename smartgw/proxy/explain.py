@@ -94,14 +94,25 @@ class Explanation:
     def make(self) -> dict[str, Any]:
         """Return the explanation as JSON values. `say_left` adds to them."""
         self._walk()
-        return {**self._found, "steps": self._steps}
+        self._found["steps"] = self._steps
+        return self._found
 
     def say_left(self, budgets: list[dict[str, Any]] | None) -> None:
         """Add what is left of the budgets of a `priced` request, None if nobody knows that."""
-        self._found["cost"]["budgets"] = budgets
+        found = self._found
+        if found["outcome"] == "forwarded":
+            self._say("budget", "the cluster that serves it charges it")
+            return
+        found["cost"]["budgets"], units = budgets, found["cost"]["units"] or 1
+        reason = Reason.COUNTERS_UNAVAILABLE if budgets is None else None
         for budget in budgets or ():
             name, left, limit = budget["name"], budget["remaining"], budget["limit"]
             self._say("budget", f"{name}: {left:,} of {limit:,} are left")
+            if left < units:
+                reason = Reason.OVER_BUDGET if limit < units else reason or Reason.RATE_LIMITED
+        if reason is not None and found["outcome"] == "served":
+            found["attempts"] = []
+            self._refuse("budget", reason)
 
     def _walk(self) -> None:
         proxy = self._proxy

@@ -176,6 +176,8 @@ class Filters:
                 vhost = snapshot.internal.get(mark.app_id)
             if vhost is None:
                 return Reason.NO_UPSTREAM
+            if exchange.routed is not None and exchange.routed.deployed is not None:
+                vhost = self.catalogues.called(exchange.routed.deployed, vhost)
         elif exchange.hostname in snapshot.own:
             exchange.vhost = own
             # Whom the API charges (8.5), which other fields may not tell: proxies stand in them.

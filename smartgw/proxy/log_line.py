@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
 from typing import TYPE_CHECKING, Final
 
+from smartgw.callers.credentials import masked
 from smartgw.errors import Reason
 from smartgw.problems.counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.problems.requests import MAX_PATH, SLOW, WrongRequest
@@ -33,7 +34,7 @@ Entry = tuple[
     str,  # client address, as the gateway believes it
     bytes,  # method
     bytes,  # hostname, normalised: nothing in it needs escaping
-    bytes,  # request target as received
+    bytes,  # request target as received, without secrets of API keys
     str,  # protocol: "HTTP/1.1"
     int,  # status sent; 0 when the client went away before one was
     int,  # bytes of the request body received
@@ -68,7 +69,10 @@ _ROUTE: Final = 19
 _UPSTREAM: Final = 20
 _COST: Final = 21
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
-_UNKNOWN: Final = frozenset((Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value))
+_UNKNOWN: Final = frozenset(
+    (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
+)
+_NO_COST: Final[CallCost] = (None, None, None, None, None, None)
 _QUERY: Final = 0x3F
 """The question mark. A byte is found ten times faster by its number."""
 
@@ -115,7 +119,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         exchange.client,
         request.method,
         exchange.hostname,
-        request.target,
+        masked(request.target),
         _PROTOCOLS[request.version],
         exchange.status,
         exchange.received,
@@ -171,8 +175,13 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         route, upstream = entry[_ROUTE], entry[_UPSTREAM]
         if route is not None and upstream is not None:
             into.choose(app_id, route, upstream)
-        if reason == _RATE_LIMITED:
+        # Who is over a budget has used what was granted. A higher limit would not help.
+        if reason == _RATE_LIMITED and not _has_reserved(entry[_COST]):
             into.refuse(app_id, entry[_CLIENT])
+
+
+def _has_reserved(cost: CallCost | None) -> bool:
+    return cost is not None and cost[1] is not None
 
 
 def _count_call(entry: Entry, into: TrafficCounts) -> None:
@@ -180,12 +189,13 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
     reason, status = entry[_REASON], entry[_STATUS]
     if entry[_FORWARD] is not None and reason is None:
         return
-    caller, _, units, *tokens = entry[_COST] or (None,) * 6
+    cost = entry[_COST]
+    caller, _, units, prompt, cached, output = _NO_COST if cost is None else cost
     if caller is None:
         caller = UNKNOWN if reason in _UNKNOWN else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
-    numbers = [0 if number is None else number for number in (units, *tokens)]
-    into.call((entry[_APP] or "", caller, status, refused), [1, *numbers])
+    numbers = [1, units or 0, prompt or 0, cached or 0, output or 0]
+    into.call((entry[_APP] or "", caller, status, refused), numbers)
 
 
 def wrong_request(kind: str, entry: Entry) -> WrongRequest:
@@ -218,6 +228,7 @@ class Formatter:
         self._stamps: dict[int, str] = {}
         self._remembered: dict[str | bytes | None, str] = {}
         self._endings: dict[_Ending, str] = {}
+        self._costs: dict[CallCost, str] = {}
 
     def lines(self, entries: Iterable[Entry], wall_offset: float) -> tuple[bytes, int]:
         """Return the lines as ASCII, and the number of entries that could not be formatted.
@@ -291,17 +302,20 @@ class Formatter:
             f',"request_id":"{request_id.decode("ascii")}"'
             f',"app_id":{"null" if app_id is None else encode_basestring_ascii(app_id)}'
             f"{self._endings.get(ending) or self._ending(ending)}"
-            f"{'' if cost is None else self._cost(cost)}}}\n"
+            f"{'' if cost is None else self._costs.get(cost) or self._cost(cost)}}}\n"
         )
 
     def _cost(self, cost: CallCost) -> str:
         caller, *numbers = cost
         told = ["null" if number is None else str(number) for number in numbers]
-        return (
+        if len(self._costs) >= _MAX_ENDINGS:
+            self._costs.clear()
+        text = self._costs[cost] = (
             f',"caller":{self._remembered.get(caller) or self._remember(caller)}'
             f',"reserved":{told[0]},"units":{told[1]}'
             f',"input":{told[2]},"cached":{told[3]},"output":{told[4]}'
         )
+        return text
 
     def _stamp(self, second: int) -> str:
         """Return a time in Unix seconds as RFC 3339, without the time zone."""

@@ -124,6 +124,8 @@ class Router:
             exchange.gap = policy.gap
         if mark is not None:
             self._obey(exchange, mark, view)
+            if routed is not None and routed.deployed is not None:
+                vhost = self.snapshot.app(mark.app_id) or vhost
             self._ask(exchange, vhost if mark.hosts is None else vhost.part(mark.hosts))
             return
         seconds = policy.head if routed is None else routed.seconds or policy.head
@@ -531,6 +533,9 @@ class Router:
         if attempt is not None:
             self._take_back(exchange)
             self._go(exchange, attempt)
+            return False
+        if reason in NO_HOST and _again(exchange) and upstreams.next_deployment(exchange.routed):
+            self._pass_on(exchange)
             return False
         # It is theirs to know how much had left for a host.
         exchange.sent = _SENT.get(told.sent, exchange.sent)

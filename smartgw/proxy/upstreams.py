@@ -91,6 +91,16 @@ def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost
     return OFF.get(other.policy.state, other)
 
 
+def next_deployment(routed: Routed | None) -> bool:
+    """Make a model's next deployment the upstream of a call. Return False if none is left."""
+    if routed is None or routed.deployed is None or not routed.deployed.others:
+        return False
+    others = routed.deployed.others
+    routed.deployed, routed.left = others[0], [HOSTS]
+    routed.deployed.others = others[1:]
+    return True
+
+
 def is_owned(exchange: Exchange) -> bool:
     """Return whether a cluster may own the app that is asked.
 

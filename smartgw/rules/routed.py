@@ -82,22 +82,32 @@ class DeployedCall:
     """The deployment that serves a call of a catalogue (contract 13.17).
 
     Attributes:
-        model: as the client has named it, empty for a call that a peer has forwarded.
+        catalogue_id: the app that the client has called.
+        model: as the client has named it, empty until the body of a forward is read.
         app_id: the app whose hosts serve it.
         lines: the field lines for the host: the deployment and the salts.
         link_line: the same for the gateway of a peer.
+        others: the deployments to ask in turn if no cluster has a host for this one.
     """
 
-    __slots__ = ("app_id", "deployment_id", "lines", "link_line", "model")
+    __slots__ = ("app_id", "catalogue_id", "deployment_id", "lines", "link_line", "model", "others")
 
     def __init__(
-        self, model: str, app_id: str, deployment_id: str, lines: list[bytes], link_line: bytes
+        self,
+        catalogue_id: str,
+        model: str,
+        app_id: str,
+        deployment_id: str,
+        lines: list[bytes],
+        link_line: bytes,
     ) -> None:
+        self.catalogue_id = catalogue_id
         self.model = model
         self.app_id = app_id
         self.deployment_id = deployment_id
         self.lines = lines
         self.link_line = link_line
+        self.others: list[DeployedCall] = []
 
 
 class Routed:

@@ -215,8 +215,13 @@ def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
 def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:
     """Return the head with some of its field lines only, or with changed ones."""
     head = request.again(request.method, request.target, request.authority, lines)
-    marked = [request.lines[place] for place in request.marked]
-    head.marked = [lines.index(line) for line in marked if line in lines]
+    head.marked = []
+    for place in request.marked:
+        line = request.lines[place]
+        if place < len(lines) and lines[place] == line:
+            head.marked.append(place)
+        elif line in lines:
+            head.marked.append(lines.index(line))
     return head
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.called import change_key, make_key, register
 from tests.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.programs import run
 from tests.raw_http import Answer, Downstream
 from tests.servers import PATIENCE, Nats, free_port
 from tests.smartgw.api import issuing
@@ -112,6 +113,15 @@ def test_a_rotated_key_has_two_texts(cluster: Cluster, gateway: Gateway) -> None
     assert told(ask(gateway, host, f"X-Api-Key: {last}")) == (401, "credential_revoked")
     assert key_id in [key["id"] for key in json.loads(gateway.internal("/api/v3/keys")[1])["keys"]]
     assert gateway.internal(f"/api/v3/keys/{key_id}/rotate", "POST", {})[0] == 409
+
+
+def test_a_leaked_key_is_revoked_by_its_text(cluster: Cluster, gateway: Gateway) -> None:
+    """14.5: `smartgw keys` prints a text that opens the app, and takes it for the id."""
+    host, at = closed(cluster, gateway, "keys"), f"--endpoint=127.0.0.1:{gateway.internal_port}"
+    key = run("keys", "create", "--app", host.app, at)[1].split()[0]
+    assert ask(gateway, host, f"X-Api-Key: {key}").status == 200
+    assert run("keys", "revoke", key, at)[0] == 0
+    assert told(ask(gateway, host, f"X-Api-Key: {key}")) == (401, "credential_revoked")
 
 
 def test_a_browser_shows_its_key_as_a_subprotocol(cluster: Cluster, gateway: Gateway) -> None:
@@ -302,6 +312,7 @@ def test_no_secret_is_found_anywhere(
         for one in (host, crashed, cluster.host()):
             ask(gateway, one, f"Authorization: Bearer {secret}", target="/?a=b")
             ask(gateway, one, f"X-Api-Key: {secret}", method="POST")
+    ask(gateway, host, target=f"/{key}/a?key={key}")
     parts = {secret.split(".")[-1] if "." in secret else secret[-38:-6] for secret in secrets}
     texts = [gateway.log().encode()]
     for path in ("/metrics", "/metrics/apps", "/api/v3/status", "/api/v3/keys", "/api/v3/requests"):

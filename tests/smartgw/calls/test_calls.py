@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tracemalloc
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -180,3 +181,35 @@ def test_a_long_event_is_not_held() -> None:
     parts += [b'", ', usage, b"}}\n\n"]
     assert b"".join(map(reader.feed, parts)) == b"".join(parts)
     assert (reader.ended, reader.tokens) == (True, TokenCounts(3, 0, 4))
+
+
+@given(st.data())
+def test_a_stream_is_read_alike_however_it_is_cut(data: st.DataObject) -> None:
+    """14.17: with any ends of lines and a byte order mark, only the events of usage are missing."""
+    usage = b'data: {"choices": [], "usage": {"prompt_tokens": %d, "completion_tokens": 1}}'
+    plain = (b'data: {"choices": [{}], "usage": null}', b": ping", b'data: {"choices": []}')
+    ends = st.sampled_from((b"\n\n", b"\r\n\r\n", b"\r\r", b"\n\r\n", b"\r\n\n"))
+    sent = shown = data.draw(st.sampled_from((b"", "\ufeff".encode())))
+    last = None
+    for kind, end in data.draw(st.lists(st.tuples(st.integers(0, 5), ends), max_size=6)):
+        if kind < len(plain):
+            sent, shown = sent + plain[kind] + end, shown + plain[kind] + end
+        else:
+            sent, last = sent + usage % kind + end, TokenCounts(kind, 0, 1)
+    near = [place + step for place, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)]
+    cuts = sorted({0, len(sent), *data.draw(st.lists(st.sampled_from([1, 2, *near])))})
+    reader = UsageReader(CHAT, streamed=True, hides=True)
+    got = b"".join(reader.feed(sent[start:stop]) for start, stop in pairwise(cuts))
+    assert (got + reader.finish(), reader.tokens) == (shown, last)
+
+
+def test_many_names_count_as_the_memory_that_they_take() -> None:
+    """14.12: that is many times the size of the body."""
+    body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
+    tracemalloc.start()
+    try:
+        body.feed(data)
+        body.finish()
+        assert 10 * len(data) < tracemalloc.get_traced_memory()[0] < 1.2 * body.memory
+    finally:
+        tracemalloc.stop()

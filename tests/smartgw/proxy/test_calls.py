@@ -142,7 +142,11 @@ def test_a_host_that_dies_first_costs_nothing(metered: Metered) -> None:
     other.upstream.kill()
     gone = metered.call(host, HI)
     assert gone.status in (502, 503, 504)
-    assert costs(metered, gone)[0][1] == 0
+    assert not costs(metered, gone)[0][1]
+    host.stop()
+    other.stop()
+    wait_until(lambda: metered.call(host, HI).status == 503)
+    assert {line["units"] or 0 for line in metered.entries(host.app, 6)[4:]} == {0}
 
 
 def test_what_broke_off_costs_what_was_reserved(metered: Metered) -> None:
@@ -226,6 +230,64 @@ def test_a_key_for_some_models_opens_no_others(metered: Metered) -> None:
         (v2, "/v2/models/big/infer", {}, 403),
     ):
         assert metered.call(host, body, path, f"X-Api-Key: {key}").status == status, (path, body)
+
+
+def test_a_key_has_its_own_budgets_and_the_others_of_the_app(metered: Metered) -> None:
+    """14.11: a day of its own does not free it of the app's bucket for each caller."""
+    host = metered.app(serve, protocol="http", callers=["keys"], budget={"caller": 1, "day": 5})
+    key_id, key = make_key(metered.gateway, host.app, budget={"day": 100})
+    first, second = (metered.call(host, {}, "/", f"X-Api-Key: {key}") for _ in range(2))
+    assert (left_of(first, "caller-day"), second.status) == (99, 429)
+    _, explained = metered.gateway.internal(f"/api/v3/explain?host={host.hostname}&key={key_id}")
+    assert json.loads(explained)["reason"] == "rate_limited"
+
+
+def test_the_log_names_a_key_that_may_not(metered: Metered) -> None:
+    """14.22: so its refusals are counted as its own. Another tenant's key is nobody's."""
+    host = metered.app(callers=["keys"])
+    kinds: list[dict[str, Any]] = [{"scopes": ["GET /*"]}, {"expires": "2020-01-01T00:00:00Z"}]
+    keys = [make_key(metered.gateway, "*", **kind) for kind in (*kinds, {"tenant": "other"})]
+    answers = [metered.call(host, HI, CHAT, f"X-Api-Key: {key}") for _, key in keys]
+    told = [(line["status"], line.get("caller")) for line in metered.logged(*answers)]
+    assert told == [(403, keys[0][0]), (401, keys[1][0]), (401, None)]
+
+
+def test_numbers_out_of_range_are_the_clients_fault(metered: Metered) -> None:
+    """14.15: also behind a long prompt, which is read in steps."""
+    host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
+    for members in (b'"n": ' + b"9" * 5_000, b'"stream": true, "stream_options": {"a": 1e999}'):
+        for body in (b"{%b}" % members, b"{%b, %b}" % (prompt, members)):
+            assert json.loads(metered.call(host, body).body)["error"]["code"] == "bad_call"
+
+
+def test_a_plugin_limits_a_held_body_of_unknown_length(metered: Metered) -> None:
+    """14.12, 15.13: below its limit, a large body in chunks passes byte for byte."""
+    host = metered.app()
+    rules = {"plugins": [{"body": {"most": 200_000}}]}
+    assert metered.gateway.internal(f"/api/v3/apps/{host.app}/rules", "PUT", rules)[0] < 300
+    head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
+    for size, status in ((200_000, 413), (100_000, 200)):
+        body = json.dumps({**HI, "max_tokens": 1, "user": "x" * size}).encode()
+        with metered.gateway.downstream() as client:
+            client.send(head.encode(), b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body))
+            assert client.answer("POST").status == status
+    assert [got.body for got in seen(host)] == [body]
+
+
+def test_the_host_hears_that_the_client_of_a_large_call_has_left(metered: Metered) -> None:
+    """3.6: so a model stops its work."""
+    came, ended = threading.Event(), threading.Event()
+
+    def thinks(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        came.set()
+        if connection.ended():
+            ended.set()
+
+    with metered.gateway.downstream() as client:
+        metered.begin(metered.app(each(thinks)), {**HI, "user": "x" * 400_000}, client)
+        assert came.wait(PATIENCE)
+    assert ended.wait(PATIENCE)
 
 
 def test_an_open_app_is_as_it_was(metered: Metered) -> None:
