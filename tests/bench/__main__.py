@@ -22,8 +22,9 @@ from importlib.metadata import version
 from pathlib import Path
 
 from smartgw.demo.children import Died, ProcessGuard
-from tests.bench import dns_report, dns_stage, history, measure, plot, report
+from tests.bench import callers, dns_report, dns_stage, history, measure, plot, report
 from tests.bench.cases import (
+    CALLED,
     CASES,
     CROWDS,
     IDLE,
@@ -39,8 +40,9 @@ from tests.bench.load import ROOT, LoadFailed, post_script, rotation_script, tls
 from tests.bench.measure import Pace, Turn, say
 from tests.bench.ours import put_rules
 from tests.bench.proxies import PLUGGED, PROXIES, WHEELS, Missing, program
-from tests.bench.rig import Cores, Rig
+from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.stats import Row
+from tests.servers import Valkey
 
 FULL = Pace(rounds=7, seconds=2, patience=2.5)
 QUICK = Pace(rounds=3, seconds=1, patience=0.2)
@@ -137,7 +139,8 @@ class Run:
         plain, secure = ([case for case in single if case.tls is tls] for tls in (False, True))
         crowds = [crowd for crowd in CROWDS if crowd.name in self.cases]
         ruled = [case for case in RULED.values() if case.name in self.cases]
-        later = len(crowds) + bool(ruled)
+        called = [name for name in CALLED if name in self.cases]
+        later = len(crowds) + bool(ruled) + bool(called)
         if plain or IDLE in self.cases:
             self._single("single", plain, len(secure) + later)
         try:
@@ -149,7 +152,9 @@ class Run:
         if secure:
             self._single("tls", secure, later)
         if ruled:
-            self._ruled(ruled, len(crowds))
+            self._ruled(ruled, later - 1)
+        if called:
+            self._called(called, len(crowds))
         if crowds:
             self._crowds(crowds)
         asked = [case for case in dns_stage.CASES if case.name in self.cases]
@@ -224,6 +229,19 @@ class Run:
             (running,) = rig.running
             put_rules(running.site)
             turns = [Turn(case.name, case, running, None) for case in cases]
+            self.rows += measure.rounds(rig, turns, self.pace, self._until(1 + later))
+
+    def _called(self, names: list[str], later: int) -> None:
+        """Measure apps with callers and budgets in turn."""
+        with (
+            on_core(self.cores.load),
+            Valkey() as valkey,
+            self._rig("callers", registry=True) as rig,
+        ):
+            say("starting the gateways, making keys")
+            rig.start([(gateway, None) for gateway in callers.gateways(valkey.url)])
+            rig.helpers.append(valkey.pid)
+            turns = [callers.turn(name, *rig.running) for name in names]
             self.rows += measure.rounds(rig, turns, self.pace, self._until(1 + later))
 
     def _crowds(self, crowds: list[Crowd]) -> None:

@@ -5,7 +5,7 @@ and knows no proxy.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
 BASE_DOMAIN = "bench.test"
@@ -125,6 +125,46 @@ RULED = {
 }
 """Cases of one gateway only, by app: what its rules cost a request (contract 15.15)."""
 
+CHAT_PATH = "/v1/chat/completions"
+CHAT_CALL = '{"model": "m", "stream": true, "messages": [{"role": "user", "content": "Hello!"}]}'
+CHAT_EVENTS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class CalledCase:
+    """A case of callers and budgets. Its name is that of its app.
+
+    `without`: the case that it is compared with. `shared`: the gateway counts in a Valkey.
+    """
+
+    case: Case
+    without: str
+    shared: bool
+
+
+def _called(name: str, without: str, what: str) -> CalledCase:
+    case = Case(f"callers-{name}", what, 32, hostname=f"callers-{name}.{BASE_DOMAIN}")
+    if name.startswith("chat"):
+        case = replace(case, path=CHAT_PATH, body=len(CHAT_CALL))
+    return CalledCase(case, f"callers-{without}", shared=name.startswith("valkey"))
+
+
+CALLED = {
+    called.case.name: called
+    for called in (
+        _called("none", "none", "GET 1 KiB of an open app"),
+        _called("key", "none", "the same with an API key"),
+        _called("token", "none", "the same with a token that was seen before"),
+        _called("buckets", "none", "the same with a key and two buckets"),
+        _called("routes", "none", "the same with 1,000 routes, a key and two buckets"),
+        _called("valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"),
+        _called("valkey", "valkey-none", "the same with a key and two buckets there"),
+        _called("chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"),
+        _called("chat", "chat-none", "the same with a key and two buckets of tokens"),
+    )
+}
+"""What callers and budgets cost a request, by name (contract 14)."""
+
 IDLE = "idle-keepalive"
 IDLE_WHAT = "memory of an idle keep-alive connection"
 
@@ -177,7 +217,8 @@ LARGEST = (MANY_HOSTS, MOST)
 CROWDS = (FEW, MANY, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
-    *(IDLE, *(case.name for case in RULED.values()), *(crowd.name for crowd in CROWDS)),
+    *(IDLE, *(case.name for case in RULED.values()), *CALLED),
+    *(crowd.name for crowd in CROWDS),
 )
 
 

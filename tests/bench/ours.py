@@ -68,7 +68,12 @@ def with_plugins(site: Site) -> Launch:
     (folder / "mark.py").write_text(
         "def before_request(request):\n    request.headers['x-route'] = str(request.route)\n"
     )
-    config = _config(site, {"plugins": {"dir": str(folder)}})
+    return with_settings(site, {"plugins": {"dir": str(folder)}})
+
+
+def with_settings(site: Site, sections: Sections) -> Launch:
+    """One gateway with these settings beside the usual ones."""
+    config = _config(site, sections)
     return Launch([sys.executable, "-m", "smartgw", "serve", "--config", str(config)])
 
 

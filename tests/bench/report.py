@@ -10,6 +10,7 @@ from dataclasses import asdict
 from smartgw_hosts.ownership.formula import owner
 from tests.bench.cases import (
     APP,
+    CALLED,
     CASES,
     CROWDS,
     DIRECT,
@@ -28,6 +29,7 @@ WHAT = {
     **{case.name: case.what for case in CASES},
     IDLE: IDLE_WHAT,
     **{case.name: case.what for case in RULED.values()},
+    **{name: called.case.what for name, called in CALLED.items()},
     **{crowd.name: crowd.what for crowd in CROWDS},
 }
 _HEADS = (
@@ -157,6 +159,17 @@ def rules(rows: Sequence[Row]) -> str:
     return table(["case", "CPU µs a request", "x without rules"], lines) if lines else ""
 
 
+def callers(rows: Sequence[Row]) -> str:
+    """Return what callers and budgets cost a request; empty if that was not measured."""
+    cost = {row.case: row.cpu_us for row in rows}
+    lines = [
+        [called.case.what, _number(cost[name]), ratio(cost[name], cost.get(called.without))]
+        for name, called in CALLED.items()
+        if name in cost
+    ]
+    return table(["case", "CPU µs a request", "x without"], lines) if lines else ""
+
+
 def _row(rows: Sequence[Row], case: str, proxy: str) -> Row | None:
     return next((row for row in rows if (row.case, row.proxy) == (case, proxy)), None)
 
@@ -226,6 +239,8 @@ def document(
         parts.append(told)
     if told := rules(rows):
         parts += ["Routes and plugins, which only apps with rules have:", told]
+    if told := callers(rows):
+        parts += ["Callers and budgets, which only apps have whose record names them:", told]
     for case in dict.fromkeys(row.case for row in rows):
         parts += [f"### {case}: {WHAT[case]}", case_table(rows, case)]
     return "\n\n".join(parts) + "\n"

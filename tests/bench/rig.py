@@ -25,6 +25,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH
 from tests.bench.cases import (
     BASE_DOMAIN,
+    CALLED,
     ECHO_APP,
     HOSTNAME,
     HOT_HOSTS,
@@ -137,6 +138,7 @@ class Rig:
         self._nats = self._port()
         self.running: list[Running] = []
         self.skipped: dict[str, str] = {}
+        self.helpers: list[int] = []  # processes of this stage that others have started
 
     def __enter__(self) -> Self:
         return self
@@ -152,7 +154,7 @@ class Rig:
     @property
     def pids(self) -> list[int]:
         """The roots of all process trees."""
-        return [child.pid for child in self._children]
+        return [child.pid for child in self._children] + self.helpers
 
     def start(self, wanted: Sequence[tuple[Proxy, Crowd | None]], *, dialled: bool = False) -> None:
         """Start the proxies, each with the hostnames of its crowd, and all that is behind them.
@@ -243,9 +245,10 @@ class Rig:
         """
         hosts = []
         entries = []
+        chats = [name for name, called in CALLED.items() if called.case.body]
         for host_id, apps, port in (
-            ("host-1", [*RULED], self._upstream),
-            ("host-2", [ECHO_APP], self._signer),
+            ("host-1", [*RULED, *(name for name in CALLED if name not in chats)], self._upstream),
+            ("host-2", [ECHO_APP, *chats], self._signer),
             (TUNNEL_HOST, [TUNNEL_APP], 0),
         ):
             seed = self._folder / f"{host_id}.seed"

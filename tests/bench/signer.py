@@ -1,4 +1,4 @@
-"""The upstream's other half: proves the hosts' keys, announces them, and echoes messages.
+"""The upstream's other half: proves the hosts' keys, announces them, echoes messages and chats.
 
 `python -m tests.bench.signer PLAN.json` runs until it is ended, and makes PLAN.ready when all
 hosts are announced. nginx answers the requests that
@@ -25,15 +25,22 @@ import uvloop
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.http.chunked import chunk, last_chunk
 from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.bench.cases import MESSAGE_BYTES
+from tests.bench.cases import CHAT_EVENTS, CHAT_PATH, MESSAGE_BYTES
 from tests.bench.websocket import HEAD_BYTES
 
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455 1.3
 _MASK_BYTES = 4
 _FRAME = HEAD_BYTES + _MASK_BYTES + MESSAGE_BYTES
+
+_STREAM = b"HTTP/1.1 200 \r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+_EVENT = b'data: {"id":"chatcmpl-1","object":"chat.completion.chunk","model":"m",%b}\n\n'
+_WORD = chunk(_EVENT % b'"choices":[{"index":0,"delta":{"content":" word"}}],"usage":null')
+_USAGE = chunk(_EVENT % b'"choices":[],"usage":{"prompt_tokens":9,"completion_tokens":200}')
+_EVENT_SECONDS = 0.001
 
 AT_ONCE = 900
 """Hosts of a crowd that are announced and not yet verified: below discovery.max_provisional."""
@@ -69,11 +76,15 @@ class Signer(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._buffer = b""
         self._echoing = False
+        self._prompt = 0  # bytes of a chat's body that are still to come
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
+        if self._prompt:
+            self._skip_prompt(len(data))
+            return
         self._buffer += data
         if self._echoing:
             self._echo()
@@ -88,6 +99,10 @@ class Signer(asyncio.Protocol):
             ]
             named = {name.lower(): value for name, value in fields}
             stop = end + 4 + int(named.get(b"content-length", b"0"))
+            if CHAT_PATH.encode() in line:
+                self._prompt, come, self._buffer = stop, len(self._buffer), b""
+                self._skip_prompt(come)
+                return
             if len(self._buffer) < stop:
                 return
             body, self._buffer = self._buffer[end + 4 : stop], self._buffer[stop:]
@@ -116,6 +131,23 @@ class Signer(asyncio.Protocol):
             b"HTTP/1.1 %d \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
             % (status, len(body), body)
         )
+
+    def _skip_prompt(self, size: int) -> None:
+        """Drop a part of a chat's request, and answer behind the last one."""
+        self._prompt -= size
+        if not self._prompt:
+            self._transport.write(_STREAM)
+            self._chat(CHAT_EVENTS)
+
+    def _chat(self, left: int) -> None:
+        """Send the events that are left, each by itself, as a model does."""
+        if self._transport.is_closing():
+            return
+        if left:
+            self._transport.write(_WORD)
+            asyncio.get_running_loop().call_later(_EVENT_SECONDS, self._chat, left - 1)
+        else:
+            self._transport.write(_USAGE + chunk(b"data: [DONE]\n\n") + last_chunk([]))
 
     def _upgrade(self, key: bytes) -> None:
         accept = base64.b64encode(hashlib.sha1(key + _GUID, usedforsecurity=False).digest())

@@ -72,7 +72,9 @@ def use(beside: Beside) -> str:
 
 def draw(beside: Beside) -> str:
     """Have calls drawn 90 to 10, and compare what came with the metrics."""
-    two = [{"id": "stable", "app": CHAT, "weight": 90}, {"id": "canary", "app": CHAT, "weight": 10}]
+    app = Upstream(scribe)
+    beside.host("both", app.port)
+    two = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
     register(beside, "drawn", {"m": two}, limit=1_000_000, budget={"app": None, "caller": None})
     cluster, token = beside.facts["clusters"][0], beside.facts["tokens"]["service"]
     counted(cluster, token)  # counting begins with the first question
@@ -85,8 +87,10 @@ def draw(beside: Beside) -> str:
         answer.read()
     wait_until(lambda: counted(cluster, token).total() == CALLS, what="all calls in the metrics")
     found = counted(cluster, token)
+    app.close()
+    assert found == Counter(one.one("x-smartgw-deployment") for one in app.requests if one.body)
     assert abs(found["canary"] - CALLS / 10) <= CALLS / 100, found
-    return f"{found['stable']:,} and {found['canary']:,} of {CALLS:,} calls"
+    return f"{found['stable']:,} and {found['canary']:,} of {CALLS:,} calls, as in the metrics"
 
 
 def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:

@@ -1,0 +1,62 @@
+"""The gateways of the cases with callers and budgets (contract 14), and their apps."""
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+
+from smartgw.cli.endpoint import ApiEndpoint, ask, done
+from tests.bench.cases import CALLED, CHAT_CALL
+from tests.bench.measure import Turn
+from tests.bench.ours import RULES, with_settings
+from tests.bench.proxies import Proxy
+from tests.bench.rig import Running
+from tests.bench.site import Launch, Site
+from tests.smartgw.api import issuing
+
+_KEYS = {"callers": ["keys"]}
+_METERED = {**_KEYS, "budget": {"app": 1_000_000_000, "caller": 1_000_000_000}}
+_RECORDS: Mapping[str, Mapping[str, object]] = {
+    "key": _KEYS,
+    "token": {"callers": [{"issuer": issuing.NAME, "role": "invoker"}]},
+    "buckets": _METERED,
+    "routes": _METERED,
+    "valkey": _METERED,
+    "chat": {**_METERED, "protocol": "llm"},
+}
+"""By the last word of a case's name. Nothing is said of the other apps."""
+
+
+def gateways(store_url: str) -> tuple[Proxy, Proxy]:
+    """Return a gateway that counts in memory, and one that counts in this store."""
+    shared = partial(with_settings, sections={"store": {"servers": [store_url]}})
+    return (
+        Proxy("smartgw", "counting in memory", _with_issuer),
+        Proxy("smartgw_valkey", "counting in a Valkey", shared),
+    )
+
+
+def _with_issuer(site: Site) -> Launch:
+    auth = issuing.settings(site.folder)["auth"]
+    auth["issuer"][0]["roles"] = ["caller"]
+    return with_settings(site, {"auth": auth})
+
+
+def turn(name: str, alone: Running, shared: Running) -> Turn:
+    """Register the app of a case. Return the case with its credential, at its gateway."""
+    called = CALLED[name]
+    running, kind = shared if called.shared else alone, name.removeprefix("callers-")
+    gateway = ApiEndpoint(f"127.0.0.1:{running.site.internal_port}")
+    done(ask(gateway, "PUT", f"/api/v3/apps/{name}", _RECORDS.get(kind, {})), (200, 201))
+    if kind == "routes":
+        done(ask(gateway, "PUT", f"/api/v3/apps/{name}/rules", RULES[kind]), (200, 201))
+    made = done(ask(gateway, "POST", "/api/v3/keys", {"apps": [name]}), (201,))
+    case, script = called.case, None
+    if kind in _RECORDS:
+        token = issuing.token("caller", roles="invoker", exp=time.time() + 86_400)
+        field = f"Authorization: Bearer {token if kind == 'token' else made['key']}"
+        case = replace(case, fields=(*case.fields, field))
+    if case.body:
+        script = running.site.folder / f"{name}.lua"
+        script.write_text(f'wrk.method = "POST"\nwrk.body = [[{CHAT_CALL}]]\n')
+    return Turn(name, case, running, script)
