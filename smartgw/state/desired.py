@@ -6,6 +6,7 @@ apps claim a name, the record with the lower revision gets it, so all gateways a
 
 import base64
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import islice
@@ -53,7 +54,7 @@ _CLAIMING: Final = (f"{RecordKind.APPS}.", _DOMAIN_KEYS)
 """What the keys of records begin with that claim names."""
 UNVERSIONED: Final = (f"{RecordKind.PROBERS}.", f"{RecordKind.ROLLOUTS}.")
 """What the keys of records begin with that are the gateways' own notes. No version counts them."""
-ENCODED: Final = b"~"
+_ENCODED: Final = b"~"
 """Begins a value in base64, in place of one that does not fit on a line."""
 
 
@@ -134,7 +135,15 @@ def value_of(stored: Stored | Skipped | None) -> bytes | None:
     if isinstance(stored, Stored):
         return encode(stored.record)
     fits = stored.value.startswith(b"{") and b"\n" not in stored.value
-    return stored.value if fits else ENCODED + base64.b64encode(stored.value)
+    return stored.value if fits else _ENCODED + base64.b64encode(stored.value)
+
+
+def stored_of(key: str, value: bytes, revision: int, time: float) -> Stored | Skipped:
+    """Return the record of a value from `value_of`."""
+    if value.startswith(_ENCODED):
+        with suppress(ValueError):
+            value = base64.b64decode(value[1:], validate=True)
+    return _read(KeyValueEntry(key, value, revision, time))
 
 
 class _LastSummed:

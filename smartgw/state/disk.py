@@ -14,9 +14,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from smartgw.bundles.bundle import BUNDLE, HighestSeen
 from smartgw.bundles.signed import COUNTS, FileFault, SnapshotRefused
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
@@ -76,95 +78,77 @@ _REMEDIES = {
     FileFault.FOREIGN_KEY: "a new identity cannot vouch for the old one's files: expected after a "
     "change of identity.seed_file",
     FileFault.FOREIGN_CLUSTER: "give each cluster a state.dir of its own",
+    FileFault.FOREIGN_SCOPE: "give each gateway a state.dir of its own",
 }
 
 
-T = TypeVar("T", bound=Stamp)
+T = TypeVar("T")
+S = TypeVar("S", bound=Stamp)
 
 
 @dataclass(frozen=True, slots=True)
-class FileKind(Generic[T]):
+class FileNames:
     """A kind of file.
 
     Attributes:
-        prefix: start of its file names.
+        prefix: start of the names of the files that go with it.
+        most: maximum size in bytes.
         lost: the consequence of a refused file, for the log.
-        decode: parses a file. `seen` is the highest generation so far. Raises SnapshotRefused.
     """
 
     name: str
     prefix: str
     most: int
-    decode: Callable[..., T]
     lost: str
+
+
+@dataclass(frozen=True, slots=True)
+class FileKind(FileNames, Generic[S]):
+    """A kind of file with a `Stamp`.
+
+    `decode` parses one. Its `seen` is the highest generation so far. Raises SnapshotRefused.
+    """
+
+    decode: Callable[..., S]
 
 
 Encode = Callable[[Stamp, Identity], bytes]
 
 
-class StateFolder(Generic[T]):
+class KeptFolder:
     """A folder with one kind of file. It is created if its parent exists.
 
-    `refused` is the reason why the last `load` returned nothing.
+    `refused` is the reason why the last `load` returned nothing. Methods raise OSError or
+    keyfile.KeyFileError if the folder or the identity cannot be used.
     """
 
-    def __init__(
-        self, path: Path, cluster: str, kind: FileKind[T], seed_file: Path | None = None
-    ) -> None:
+    def __init__(self, path: Path, kind: FileNames, seed_file: Path | None) -> None:
         self.path = path
         self._kind = kind
         self.refused: FileFault | None = None
         self.generation = 0
-        self._cluster = cluster
         self._seed_file = seed_file
         self._identity: Identity | None = None
         self._lock: int | None = None
 
-    def load(self) -> T | None:
-        """Read the file. An invalid one is set aside and logged.
-
-        Raises:
-            OSError, keyfile.KeyFileError: the folder or the identity cannot be used.
-        """
-        identity = self._prepare()
+    def _load(self, decode: Callable[[], T]) -> T | None:
+        """Return what `decode` reads. An invalid file is set aside and logged."""
+        self.identity()
         self._remove_left()
-        path = self.path / self._kind.name
         self.refused = None
         try:
-            with open(path, "rb", opener=keyfile.open_at_once) as file:
-                data = file.read(self._kind.most + 1)
-            contents = self._kind.decode(
-                data,
-                cluster=self._cluster,
-                key=identity.public_key,
-                seen=self._reached(),
-            )
+            return decode()
         except FileNotFoundError:
-            return None
+            pass
         except SnapshotRefused as refused:
             self._set_aside(refused.fault, str(refused))
-            return None
         except OSError as error:
             self._set_aside(FileFault.UNREADABLE, f"cannot be read ({error.strerror})")
-            return None
-        self.generation = contents.generation
-        return contents
+        return None
 
-    def write(self, encode: Encode, time: float) -> None:
-        """Replace the file atomically.
-
-        Raises:
-            OSError, keyfile.KeyFileError: the file could not be written.
-        """
-        identity = self._prepare()
-        self._take_lock()
-        # Another process may have written since we looked: that of before a handover.
-        generation = max(self.generation, self._reached()) + 1
-        data = encode(Stamp(self._cluster, generation, time), identity)
-        self._replace(self._kind.name, data)
-        self.generation = generation
-        # Second, so that a kill in between leaves a file above the number, not below.
-        self._replace(self._generation_file, b"%d\n" % generation)
+    def _read(self, name: str) -> bytes:
+        with open(self.path / name, "rb", opener=keyfile.open_at_once) as file:
+            return file.read(self._kind.most + 1)
 
     def close(self) -> None:
         """Release the lock, so that another process can write."""
@@ -181,7 +165,8 @@ class StateFolder(Generic[T]):
     def _generation_file(self) -> str:
         return f"{self._kind.prefix}generation"
 
-    def _prepare(self) -> Identity:
+    def identity(self) -> Identity:
+        """Return the key that signs the files. Create the folder and the key if need be."""
         with contextlib.suppress(FileExistsError):
             self.path.mkdir(mode=0o700)
         if self._identity is None:
@@ -228,13 +213,14 @@ class StateFolder(Generic[T]):
                 raise OSError(error.errno, "another process writes there") from None
             self._lock = descriptor
 
-    def _reached(self) -> int:
-        """Return the highest generation that was written here, or 0."""
+    def _reached(self) -> tuple[int, str | None]:
+        """Return the highest generation that was written here or 0, and the word behind it."""
         try:
-            text = (self.path / self._generation_file).read_bytes()[:32].strip()
+            text = (self.path / self._generation_file).read_bytes()[:64].strip()
         except OSError:
-            return 0
-        return int(text) if text.isdigit() else 0
+            return 0, None
+        number, _, word = text.partition(b" ")
+        return int(number) if number.isdigit() else 0, word.decode("latin-1") or None
 
     def _replace(self, name: str, data: bytes) -> None:
         """Write a new file and rename it, so that readers never see a part."""
@@ -276,6 +262,112 @@ class StateFolder(Generic[T]):
             )
 
 
+class StateFolder(KeptFolder, Generic[S]):
+    """Keeps a file that is replaced as a whole, and counts its writes."""
+
+    def __init__(
+        self, path: Path, cluster: str, kind: FileKind[S], seed_file: Path | None = None
+    ) -> None:
+        super().__init__(path, kind, seed_file)
+        self._cluster, self._decode = cluster, kind.decode
+
+    def load(self) -> S | None:
+        """Read the file. An invalid one is set aside and logged."""
+        key, seen = self.identity().public_key, self._reached()[0]
+        contents = self._load(
+            lambda: self._decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
+        )
+        if contents is not None:
+            self.generation = contents.generation
+        return contents
+
+    def write(self, encode: Encode, time: float) -> None:
+        """Replace the file atomically."""
+        identity = self.identity()
+        self._take_lock()
+        # Another process may have written since we looked: that of before a handover.
+        generation = max(self.generation, self._reached()[0]) + 1
+        self._replace(self.name, encode(Stamp(self._cluster, generation, time), identity))
+        self.generation = generation
+        # Second, so that a kill in between leaves a file above the number, not below.
+        self._replace(self._generation_file, b"%d\n" % generation)
+
+
+class BundleFolder(KeptFolder):
+    """Keeps a bundle, and beside it the changes since (contract 16.8).
+
+    The file of changes is named after its bundle, so one rename replaces both.
+    """
+
+    _CHANGES: Final = "desired.changes-"
+    _NO_VERSION: Final = "-"
+
+    def __init__(self, path: Path, seed_file: Path | None) -> None:
+        lost = "it will be known when the state has been read"
+        super().__init__(path, FileNames("desired", "desired.", BUNDLE.most, lost), seed_file)
+        self._changes = ""
+
+    def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
+        """Return what `decode` makes of the bundle and its changes, or None if it refuses them."""
+
+        def read() -> T:
+            seen, bundle = self.seen(), self._read(self.name)
+            if not (self.path / self._changes_of(bundle)).exists():
+                # The process before a handover may just have replaced both.
+                bundle = self._read(self.name)
+            changes = b""
+            with contextlib.suppress(FileNotFoundError):
+                changes = self._read(self._changes_of(bundle))
+            return decode(bundle, changes, seen)
+
+        return self._load(read)
+
+    def seen(self) -> HighestSeen:
+        """Return what was marked last."""
+        generation, version = self._reached()
+        if version is None:
+            return HighestSeen()  # versions before bundles counted their writes there
+        return HighestSeen(generation, None if version == self._NO_VERSION else version)
+
+    def marked_at(self) -> float:
+        """Return the Unix time of the last mark, or 0."""
+        try:
+            return (self.path / self._generation_file).stat().st_mtime
+        except OSError:
+            return 0.0
+
+    def lock(self) -> None:
+        """Become the one process that writes. Raises BlockingIOError while another one does."""
+        self.identity()
+        self._take_lock()
+
+    def replace(self, bundle: bytes, changes: bytes) -> None:
+        """Replace the bundle and its changes atomically."""
+        self._changes = self._changes_of(bundle)
+        self._replace(self._changes, changes)
+        self._replace(self.name, bundle)
+        for path in self.path.glob(f"{self._CHANGES}*"):
+            if path.name != self._changes:
+                path.unlink()
+
+    def append(self, changes: bytes) -> None:
+        """Add changes, and return once they are on disk. After an error, use `replace`."""
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        with os.fdopen(os.open(self.path / self._changes, flags), "wb") as file:
+            file.write(changes)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def mark(self, seen: HighestSeen) -> None:
+        """Note what the files have, so that older ones are refused from now on."""
+        text = f"{seen.generation} {seen.version or self._NO_VERSION}\n"
+        self._replace(self._generation_file, text.encode())
+        self.generation = seen.generation
+
+    def _changes_of(self, bundle: bytes) -> str:
+        return self._CHANGES + sha256(bundle[: bundle.find(b"\n")]).hexdigest()[:16]
+
+
 def _number(name: str) -> int:
     digits = name.rpartition("-")[2]
     return int(digits) if digits.isascii() and digits.isdigit() else 0
@@ -295,7 +387,7 @@ class SnapshotWriter(ABC, Generic[T]):
 
     def __init__(
         self,
-        folder: StateFolder[T],
+        folder: KeptFolder,
         *,
         interval: float,
         refresh: float,
@@ -315,13 +407,17 @@ class SnapshotWriter(ABC, Generic[T]):
         self._task: asyncio.Task[None] | None = None
 
     @abstractmethod
-    def make(self) -> Encode:
-        """Return the function that encodes the file. It runs in a thread."""
+    def read(self) -> T | None:
+        """Load the file. It runs in a thread."""
+
+    @abstractmethod
+    def make(self) -> Callable[[float], None]:
+        """Return the function that writes the file at a Unix time. That runs in a thread."""
 
     async def restore(self) -> T | None:
         """Read the file. Return None if there is no valid one. Never raises."""
         try:
-            self.restored = await asyncio.to_thread(self.folder.load)
+            self.restored = await asyncio.to_thread(self.read)
         except (OSError, KeyFileError) as error:
             self._failed(error)
         return self.restored
@@ -384,11 +480,56 @@ class SnapshotWriter(ABC, Generic[T]):
             self._written_at = wall
             self._took = time.monotonic() - began
 
-    def _in_thread(self, encode: Encode, wall: float) -> None:
+    def _in_thread(self, write: Callable[[float], None], wall: float) -> None:
         with self._one_write:
-            self.folder.write(encode, wall)
+            write(wall)
 
     def _failed(self, error: OSError | KeyFileError) -> None:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         self.fault = f"cannot be kept in {self.folder.path} ({reason})"
         self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic goes on")
+
+
+class BundleWriter(SnapshotWriter[T]):
+    """Keeps a state in a `BundleFolder`: at once for `on_disk`, otherwise in the background."""
+
+    _INTERVAL: Final = 3.0
+    _REFRESH: Final = 60.0
+    _HANDOVER_SECONDS: Final = 30.0
+    """Time for which the process before this one may still hold the folder."""
+
+    def __init__(self, path: Path, seed_file: Path | None) -> None:
+        self._files = BundleFolder(path, seed_file)
+        super().__init__(
+            self._files, interval=self._INTERVAL, refresh=self._REFRESH, wall=time.time
+        )
+        self._patient_until = time.monotonic() + self._HANDOVER_SECONDS
+
+    @abstractmethod
+    def keep(self, wall: float) -> None:
+        """Write what the disk lacks, as fast as possible. It runs in a thread."""
+
+    async def on_disk(self) -> None:
+        """Wait until the present state is on disk. Raises OSError."""
+        while self._whole() and not self._stopped:
+            try:
+                return await asyncio.to_thread(self._in_thread, self._keep_own, self._wall())
+            except (OSError, KeyFileError) as error:
+                if not isinstance(error, BlockingIOError) or time.monotonic() > self._patient_until:
+                    self.mark_dirty()
+                    self._failed(error)
+                    raise OSError(self.fault) from None
+            await asyncio.sleep(0.1)
+
+    def _keep_own(self, wall: float) -> None:
+        # After a handover the lock is the next process's to take.
+        if not self._stopped:
+            self.keep(wall)
+
+    def missing(self) -> str:
+        """Return why there is no valid file, in one line."""
+        if self.fault:
+            return f"desired: {self.fault}"
+        if self.folder.refused is not None:
+            return f"desired: refused ({self.folder.refused})"
+        return "desired: none kept yet"

@@ -5,12 +5,13 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from smartgw.bundles.signed import COUNTS, Form, malformed
 from smartgw.problems.problem import PartFault, ProblemId
-from smartgw.state.disk import Encode, FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
+from smartgw.state.disk import FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -111,8 +112,8 @@ KIND: Final = FileKind(
     "snapshot",
     "",
     FORM.most,
-    decode,
     "hosts will be known when the bus tells of them",
+    decode,
 )
 
 
@@ -133,8 +134,8 @@ class LastGood(SnapshotWriter[Contents]):
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        kept = StateFolder(folder, cluster, KIND, seed_file)
-        super().__init__(kept, interval=interval, refresh=REFRESH, wall=wall)
+        self._files = StateFolder(folder, cluster, KIND, seed_file)
+        super().__init__(self._files, interval=interval, refresh=REFRESH, wall=wall)
         self.tunnelled = 0
         self._records = records
         self._clock = clock
@@ -204,10 +205,13 @@ class LastGood(SnapshotWriter[Contents]):
             else {"hosts": len(restored.hosts), "age": round(now - restored.time, 1)},
         }
 
-    def make(self) -> Encode:
+    def read(self) -> Contents | None:
+        return self._files.load()
+
+    def make(self) -> Callable[[float], None]:
         # Records never change, so a thread may read them.
         records = [record for record in self._records() if _was_good(record)]
-        return lambda stamp, identity: self._encode(records, stamp, identity)
+        return partial(self._files.write, partial(self._encode, records))
 
     def _encode(self, records: Sequence[HostRecord], stamp: Stamp, identity: Identity) -> bytes:
         before, self._encoded = self._encoded, {}

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from smartgw.bundles.bundle import ALL_TENANTS, BundleScope
 from smartgw.config.load import Settings
 from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw.routing.reserved import Reserved
@@ -53,7 +54,7 @@ class SharedState:
         if settings.state.dir is not None:
             self._kept = LastDesired(
                 settings.state.dir,
-                settings.cluster,
+                BundleScope(settings.cluster, settings.gateway, ALL_TENANTS),
                 settings.identity.seed_file,
                 lambda: self.store.desired,
             )

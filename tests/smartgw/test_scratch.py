@@ -97,7 +97,7 @@ def tidy() -> Iterator[TidyGateway]:
         cluster.stop()
 
 
-STATE = {"snapshot", "generation", "desired", "desired.generation"}
+STATE = {"snapshot", "generation", "desired", "desired.generation", "desired.changes"}
 """What is written a moment after the start, and stays."""
 
 
@@ -111,7 +111,8 @@ def test_a_gateway_that_is_killed_again_and_again_leaves_nothing_more(tidy: Tidy
         for half in ("snapshot.new", "identity.new", "operator.json.new"):
             (tidy.folder / "state" / half).touch()
         tidy.start()
-        assert tidy.files() - files <= STATE
+        assert {name.partition("-")[0] for name in tidy.files() - files} <= STATE
+        assert len([*(tidy.folder / "state").glob("desired.changes-*")]) <= 2
         assert len(list(tidy.temporary.iterdir())) == folders
     tidy.terminate()
     assert list(tidy.temporary.iterdir()) == []

@@ -1,19 +1,21 @@
-"""The bytes of a kept desired state: what is written is read back, and nothing else is read."""
+"""The copy of the state on disk: what is written is read back, and nothing else is read."""
 
+import asyncio
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.bundles.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
 from smartgw.bundles.signed import FileFault, SnapshotRefused
 from smartgw.state import last_desired
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.disk import Stamp
-from smartgw.state.last_desired import Decisions, read, sealed
-from smartgw.state.records import VERSION, Record, app_key, encode, enrolment_key, key_of, register
+from smartgw.state.last_desired import EARLIER, LastDesired, bundle_of, read
+from smartgw.state.records import VERSION, Record, app_key, encode, key_of, register
 from smartgw_hosts.protocol.enrolment import Enrolment
-from tests.gateway import identity_of
+from tests.gateway import identity_of, seed_file
 
 OURS = identity_of("the cluster")
 RECORDS: list[Record] = [
@@ -37,110 +39,167 @@ def state(values: dict[str, bytes]) -> Desired:
     return draft.done(len(values) + 9, "2026-01-01T00:00:00.123456789Z")[0]
 
 
-def written(desired: Desired, *, cluster: str = "c1", generation: int = 7) -> bytes:
-    stamp = Stamp(cluster, generation, 1_800_000_000.5)
-    return sealed(desired, stamp, OURS, lambda: None)
-
-
-def reading(data: bytes, seen: int = 0) -> Decisions:
-    return read(data, cluster="c1", key=OURS.public_key, seen=seen, breathe=lambda: None)
+STATE = replace(state(VALUES), lift=100)
+SCOPE = BundleScope("c1", "gw-1", ALL_TENANTS)
+DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, OURS)
 
 
 def fault(data: bytes, seen: int = 0) -> FileFault:
     with pytest.raises(SnapshotRefused) as refused:
-        reading(data, seen)
+        read(data, b"", HighestSeen(seen), "c1", OURS.public_key)
     assert str(refused.value).isprintable()
     return refused.value.fault
 
 
-STATE = state(VALUES)
-DATA = written(STATE)
+def facts(one: Desired) -> object:
+    """All of a state that must outlive a restart."""
+    numbers = one.digest, one.revision, one.generation, one.bucket, one.skipped, one.newer
+    return dict(one.records.items()), dict(one.claims.items()), numbers
 
 
-def same(one: Desired, other: Desired) -> bool:
-    return (
-        dict(one.records.items()) == dict(other.records.items())
-        and dict(one.claims.items()) == dict(other.claims.items())
-        and (one.digest, one.revision, one.bucket) == (other.digest, other.revision, other.bucket)
-        and (one.skipped, one.newer) == (other.skipped, other.newer)
-    )
+class Disk:
+    """A folder, and a state that changes."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.desired = folder, STATE
+        self.kept = self.process()
+
+    def process(self) -> LastDesired:
+        seed = seed_file(self.folder / "cluster.seed", "the cluster")
+        return LastDesired(self.folder, SCOPE, seed, lambda: self.desired)
+
+    def change(self, key: str, value: bytes | None) -> None:
+        draft, revision = Draft(self.desired), self.desired.revision + 1
+        draft.take(KeyValueEntry(key, value, revision, 5.0))
+        self.desired = draft.done(revision, self.desired.bucket)[0]
+        self.kept.keep(1_800_000_001.0)
+
+    def restarted(self) -> object:
+        process = self.process()
+        found = process.read()
+        return process.folder.refused if found is None else facts(found.desired)
+
+    @property
+    def changes(self) -> Path:
+        (path,) = self.folder.glob("desired.changes-*")
+        return path
 
 
-@pytest.mark.parametrize("desired", [STATE, Desired(), state({app_key("shop"): b"x"})])
-def test_what_is_written_is_read(desired: Desired) -> None:
-    """11.2: the snapshot holds the desired state; the digest stays the same over a restart."""
-    kept = reading(written(desired), seen=7)
-    assert same(kept.desired, desired)
-    assert (kept.generation, kept.time) == (7, 1_800_000_000.5)
+@pytest.fixture
+def disk(tmp_path: Path) -> Disk:
+    made = Disk(tmp_path)
+    made.kept.keep(1_800_000_000.5)
+    return made
 
 
-def test_what_another_version_may_read_is_kept() -> None:
-    """11.2: a record that this version cannot read is kept as it is."""
-    kept = reading(DATA).desired
-    assert kept.skipped == 3
-    assert kept.newer == 1
-    again = reading(written(kept)).desired
-    assert again.records.get(app_key("newer")) == STATE.records.get(app_key("newer"))
-    assert kept.stored(enrolment_key("c1", "h1")) == STATE.stored(enrolment_key("c1", "h1"))
+def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
+    """16.8: a restart finds each change, with revisions and unreadable records."""
+    assert disk.restarted() == facts(STATE)
+    for key, value in (
+        (app_key("new"), encode(register(app_id="new")).replace(b",", b", ")),
+        (app_key("shop"), None),
+        ("probers.c1.x", b"\n"),
+    ):
+        disk.change(key, value)
+        assert disk.restarted() == facts(disk.desired)
+    assert (disk.folder / "desired").read_bytes() == DATA
+    disk.kept.make()(1_800_000_002.0)
+    bundle = read_bundle((disk.folder / "desired").read_bytes(), [OURS.public_key])
+    assert bundle.head.version == disk.desired.version
+    assert disk.restarted() == facts(disk.desired)
 
 
-def test_truncated_at_every_byte() -> None:
-    """Control plane: a truncated snapshot, cut at every byte: never a crash, never served."""
-    for length in range(len(DATA)):
-        assert fault(DATA[:length]) in (FileFault.TRUNCATED, FileFault.MALFORMED)
-    assert fault(DATA[:-1]) is FileFault.TRUNCATED
+def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
+    monkeypatch.setattr(last_desired, "_LEAST_ROOM", 0)
+    disk.kept.make()(1.0)
+    for limit in range(1, 20):
+        disk.change(app_key("shop"), encode(register(app_id="shop", limit=limit)))
+        assert disk.changes.stat().st_size < 3 * len(DATA)
+    assert disk.restarted() == facts(disk.desired)
 
 
-def test_every_byte_altered() -> None:
-    """Control plane: an altered snapshot: never a crash, never served."""
+def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> None:
+    """16.8: half of a change is never served."""
+    before = disk.changes.stat().st_size
+    disk.change(app_key("shop"), None)
+    data = disk.changes.read_bytes()
+    for length in range(before, len(data), 7):
+        disk.changes.write_bytes(data[:length])
+        assert disk.restarted() == facts(STATE)
+
+
+def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
+    """16.6: a generation below the highest seen here."""
+    disk.change(app_key("shop"), None)
+    disk.kept.make()(1.0)
+    (disk.folder / "desired").write_bytes(DATA)
+    assert disk.restarted() is FileFault.ROLLED_BACK
+
+
+def test_a_bundle_alone_is_enough() -> None:
+    """16.8: an exported bundle starts a gateway."""
+    found = read(DATA, b"", HighestSeen(), "c1", OURS.public_key).desired
+    assert (found.version, found.generation) == (STATE.version, STATE.generation)
+
+
+def test_the_file_of_the_version_before_is_read(tmp_path: Path) -> None:
+    """11.2: an upgraded gateway starts without the bus. That version counted its writes."""
+    earlier = Path(__file__).parents[2] / "data/bundles/desired-before-bundles"
+    (tmp_path / "desired").write_bytes(earlier.read_bytes())
+    (tmp_path / "desired.generation").write_text("700\n")
+    assert Disk(tmp_path).restarted() == facts(replace(STATE, lift=0))
+
+
+async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
+    """16.4: no ACK without the disk. The process before a handover is awaited."""
+    successor = disk.process()
+    successor.start(lambda: True)
+    waiting = asyncio.create_task(successor.on_disk())
+    await asyncio.sleep(0.05)
+    assert not waiting.done()
+    await disk.kept.stop()
+    await waiting
+    disk.changes.unlink()
+    disk.desired = replace(STATE, revision=99)
+    with pytest.raises(OSError, match="cannot be kept"):
+        await successor.on_disk()
+    await successor.on_disk()
+    assert disk.restarted() == facts(disk.desired)
+    await successor.stop()
+
+
+def test_a_damaged_file_is_never_served() -> None:
+    """11.2: cut or altered at every byte."""
     for index in range(len(DATA)):
-        for bit in (0, 3, 7):
-            data = bytearray(DATA)
-            data[index] ^= 1 << bit
-            assert fault(bytes(data)) in FileFault
-    assert fault(DATA + b"\n") is FileFault.MALFORMED
+        assert fault(DATA[:index]) is FileFault.TRUNCATED
+        data = bytearray(DATA)
+        data[index] ^= 1 << index % 8
+        assert fault(bytes(data)) in FileFault
 
 
-def test_older_newer_and_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Control plane: an older snapshot, a newer format, another's: never a crash, never served."""
-    assert fault(DATA, seen=8) is FileFault.ROLLED_BACK
-    assert fault(written(STATE, cluster="c2")) is FileFault.FOREIGN_CLUSTER
-    with monkeypatch.context() as patch:
-        patch.setattr(last_desired, "FORM", replace(last_desired.FORM, version=2))
-        data = written(STATE)
-    assert fault(data) is FileFault.NEWER_FORMAT
-    with pytest.raises(SnapshotRefused) as refused:
-        read(
-            DATA,
-            cluster="c1",
-            key=identity_of("another").public_key,
-            seen=0,
-            breathe=lambda: None,
-        )
-    assert refused.value.fault is FileFault.FOREIGN_KEY
+@pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
+def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
+    """16.6: by a part of the state, the closed apps of other tenants would be open."""
+    assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileFault.FOREIGN_SCOPE
 
 
 @pytest.mark.parametrize(
     "body",
     [
-        b"",
         b"[]\n",
         b"{}\n",
-        b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":1,"records":1}\n',
-        b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":-1,"records":0}\n',
-        b'{"cluster":"c1","generation":1,"time":1,"bucket":1,"revision":1,"records":0}\n',
-        b'{"cluster":"c1","generation":true,"time":1,"bucket":"b","revision":1,"records":0}\n',
+        b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":-1}\n',
+        b'{"cluster":"c1","generation":1,"time":1,"bucket":1,"revision":1}\n',
         *(
-            b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":1,"records":1}\n'
-            + line
-            + b"\n"
-            for line in (b"", b"a 1 1", b"a x 1 1 {}", b"a 1 x 1 {}", b"a 1 1 z {}", b"a 1 1 1 ~?")
+            b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":1}\n%b\n' % line
+            for line in (b"", b"a 1 1", b"a 1 1 1", b"a x 1 1 {}", b"a 1 x 1 {}", b"a 1 1 z {}")
         ),
     ],
 )
 def test_signed_but_of_other_rules(body: bytes) -> None:
     """11.2: What our key signed but no version of ours can mean is refused, never a crash."""
-    assert fault(last_desired.FORM.seal(body, OURS)) is FileFault.MALFORMED
+    assert fault(EARLIER.seal(body, OURS)) is FileFault.MALFORMED
 
 
 @given(st.binary(max_size=300))
