@@ -52,9 +52,10 @@ from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TunnelPlace
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.durable import DurableState
-from smartgw.state.shared import SharedState, reserved
+from smartgw.state.shared import FollowedState, SharedState, reserved
 from smartgw.state.state import DiscoveryState, lag_families, lagging
+from smartgw.state.store import Store
+from smartgw.state.tenants.entitlements import Entitlements
 from smartgw.state.vault import make_vault
 from smartgw.status import Facts, families, sections
 from smartgw.telemetry.counters import Counters, exported
@@ -105,7 +106,7 @@ class SmartGateway:
         self.tunnels = HostTunnels(self, self._state)
         self._hosts = KnownHosts(self._state, self.tunnels.hosts, self._update, self._route)
         self._place_id = secrets.token_hex(PLACE_BYTES)
-        self._shared: SharedState | None = None
+        self._shared: FollowedState | None = None
         self._dns: Nameserver | None = None
         self._domains: DomainWatcher | None = None
         self._certificates: OrderedCertificates | None = None
@@ -221,7 +222,11 @@ class SmartGateway:
         await self.directory.start()
         if settings.trust.mode == "enrolment":
             self._trust = Trust(settings.trust.file, settings.cluster, self._declare)
-        if settings.state.bucket:
+        if settings.state.sources:
+            from smartgw.apart.state import ApartState  # late, for few gateways stand apart
+
+            self._shared = apart = ApartState(settings, self.acceptance, self._completed)
+        elif settings.state.bucket:
             self._shared = SharedState(
                 settings,
                 partial(make_bus, settings, "state", self._local_plane.write_out),
@@ -237,7 +242,7 @@ class SmartGateway:
             self,
             PeerReach(self._local_plane.links, lambda: self.view),
             identity,
-            report if settings.state.bucket else None,
+            None if self.durable is None else report,
             self._changes,
         )
         self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
@@ -246,9 +251,12 @@ class SmartGateway:
             self._bus, self._pool, self._trust, self._local_plane.pools, self._hosts.announced
         )
         known = await self._state.load(self._local_plane.pools.dialler.hosts)
+        if settings.state.sources:
+            self._watch.on_report.append(apart.report)
+        elif self.durable is not None:
+            self.durable.checks += Entitlements().check, self._watch.check_readable
         if self._shared is not None:
-            self._shared.store.checks.append(self._watch.check_readable)
-            self.rollouts = Rollouts(self, self._data_plane, self._shared.store, self._audit.event)
+            self.rollouts = Rollouts(self, self._data_plane, self.durable, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.
             self.acceptance.start(await self._shared.load())
         await self._discovery.start(known)
@@ -323,7 +331,7 @@ class SmartGateway:
         settings = Settings.model_validate(values)
         if self._trust is not None:
             self._trust.follow(settings.trust.file)
-        if self._shared is not None:
+        if isinstance(self._shared, SharedState):
             self._shared.reload(settings)
         self.settings = settings
         logging.getLogger().setLevel(settings.log.level.upper())
@@ -353,7 +361,7 @@ class SmartGateway:
             await before.stop()
         elif named and shared is not None:
             self._certificates = self._order_certificates(settings)
-            self._certificates.follow(shared.store.desired, shared.store.desired.whole())
+            self._certificates.follow(shared.source.desired, shared.source.desired.whole())
             await self._certificates.start()
 
     async def _order(self, step: DrainStep) -> None:
@@ -501,9 +509,9 @@ class SmartGateway:
         return self.tunnels.waits()
 
     @property
-    def durable(self) -> DurableState | None:
+    def durable(self) -> Store | None:
         """The shared state, None without a store."""
-        return None if self._shared is None else self._shared.store
+        return self._shared.store if isinstance(self._shared, SharedState) else None
 
     @property
     def domains(self) -> "DomainWatcher | None":
@@ -554,7 +562,7 @@ class SmartGateway:
     @property
     def desired(self) -> Desired | None:
         """See `smartgw.watch.Watched`."""
-        return None if self._shared is None else self._shared.store.desired
+        return None if self._shared is None else self._shared.source.desired
 
     @property
     def view(self) -> ClusterView:
@@ -565,9 +573,9 @@ class SmartGateway:
     @property
     def mode(self) -> str:
         """See `smartgw.problems.report.GatewayReport`."""
-        if not self._complete:
-            return "starting"
-        return "live" if self._shared is None or self._shared.store.live else "last_good"
+        if self._shared is not None and self._shared.known and not self._shared.source.live:
+            return "last_good"
+        return "live" if self._complete else "starting"
 
     def skewed(self) -> Sequence[HostRecord]:
         """See `smartgw.watch.Watched`."""
@@ -586,7 +594,7 @@ class SmartGateway:
 
     def doubt_access(self) -> None:
         """See `smartgw.watch.Watched`."""
-        age = None if self._shared is None else self._shared.store.age
+        age = None if self._shared is None else self._shared.source.age
         self._data_plane.doubt_access(age is not None and age > self.settings.access.stale)
 
     def hosts(self) -> Sequence[HostRecord]:
@@ -737,7 +745,7 @@ class SmartGateway:
         return OrderedCertificates(
             *(lambda: self.settings, vault),
             partial(make_bus, settings, "certificates", local_plane.write_out),
-            *(lambda: self.dns, lambda: shared.store.desired),
+            *(lambda: self.dns, lambda: shared.source.desired),
             *(lambda: local_plane.brought, self._certify),
             # Without workers it is in force at once.
             lambda: (lambda: True) if self._worker_pool is None else self._worker_pool.certified(),
@@ -769,7 +777,7 @@ class SmartGateway:
         """Update the routing table after the bus or the shared state was read."""
         if self._shared is not None and self._shared.known:
             # Also where nothing is registered: that is known now.
-            self.acceptance.follow(self._shared.store.desired, StateDifference())
+            self.acceptance.follow(self._shared.source.desired, StateDifference())
         self._data_plane.declare(self._apps, self._complete)
 
     @property

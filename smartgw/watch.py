@@ -49,6 +49,7 @@ from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import DurableState
 from smartgw.state.records import FORMS, App
 from smartgw.status import Facts
+from smartgw.tenants.records import gateway_key
 from smartgw.transport.upstream.peer_reach import PeerReach
 from smartgw.usage.ledger import UsageLedger
 from smartgw_dns.zones.shadows import Shadow, shadows
@@ -206,9 +207,9 @@ class ProblemWatch:
         await end(*self._tasks)
         self.usage.add(self._gateway.take_traffic().calls)
         await self.usage.stop()
+        if self._tasks:
+            self.report_now(leaving=True)
         if self._bus is not None:
-            if self._tasks:
-                self.report_now(leaving=True)
             await self._bus.stop()
 
     # ---- what operators read ----
@@ -318,6 +319,7 @@ class ProblemWatch:
         self._figures = self._gateway.figures()
         self._gateway.acceptance.look(sum(one.restarts.count for one in self._figures.workers))
         now, wall = time.monotonic(), time.time()
+        self._forget_removed(now)
         traffic = self._gateway.take_traffic()
         for listener in self.on_traffic:
             listener(traffic)
@@ -347,7 +349,7 @@ class ProblemWatch:
         if begun or ended or now >= self._due or places != self._places:
             self._places = places
             # One that nobody can hear yet is told again soon.
-            self._due = now + (REPORT_SECONDS if self._bus and self._bus.connected else 0)
+            self._due = now + (REPORT_SECONDS if not self._bus or self._bus.connected else 0)
             self.report_now()
 
     def _is_registered(self, app_id: str) -> bool:
@@ -518,11 +520,28 @@ class ProblemWatch:
 
     def report_now(self, *, leaving: bool = False) -> None:
         """Send this gateway's report to all others."""
+        self._reported_at = time.monotonic()
+        self._send(self._made(leaving=leaving))
+
+    def relay(self, report: GatewayReport) -> None:
+        """Take the report of a gateway apart, and send it to all others."""
+        desired = self._gateway.desired
+        self._book.take(report, time.monotonic(), None if desired is None else desired.revision)
+        self._send(report)
+
+    def _forget_removed(self, now: float) -> None:
+        """Treat gateways apart that are no longer registered as if they had ended in order."""
+        desired = self._gateway.desired
+        for report in [one for one, _ in self._book.last(now) if one.tenants]:
+            if desired is not None and gateway_key(report.gateway) not in desired.records:
+                last = report.model_copy(update={"leaving": True})
+                self._book.take(last, now)
+                self._spread(last)
+
+    def _send(self, report: GatewayReport) -> None:
         if self._bus is not None:
-            self._reported_at = time.monotonic()
-            report = self._made(leaving=leaving)
             self._bus.publish(subject_of(self._cluster, self._id), report.encode(self._identity))
-            self._spread(report)
+        self._spread(report)
 
     def _spread(self, report: GatewayReport) -> None:
         news, self._news = self._news, asyncio.Event()

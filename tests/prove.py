@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 
 from tests.budget_checks import BUDGETS
+from tests.bundle_checks import BUNDLES
 from tests.change_checks import CHANGES
 from tests.checks import Check, drill, pytest, run, show
 from tests.dns_checks import SECONDARIES
@@ -687,6 +688,7 @@ CHECKS = (
     *RELEASES,
     *ROUTES,
     *CHANGES,
+    *BUNDLES,
     *TUNNELS,
     Check(
         "slow-apps",

@@ -480,7 +480,9 @@ def test_phases_and_fixed_settings_are_described() -> None:
 def test_settings_that_are_named_exist() -> None:
     """11.5: `section.key` in any page is a setting."""
     sections = {
-        name: set(getattr(field.annotation, "model_fields", {}))
+        name: {
+            one.alias or key for key, one in getattr(field.annotation, "model_fields", {}).items()
+        }
         for name, field in Settings.model_fields.items()
     }
     for path in PAGES:

@@ -179,7 +179,8 @@ async def or_error(
     except ApiError as error:
         return error.response(request_id)
     except ChangeRefused as refused:
-        return ApiError(409, refused.reason, str(refused), more=refused.more).response(request_id)
+        refusal = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+        return refusal.response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
         message = f"{path} is for {allowed}"

@@ -45,6 +45,10 @@ from smartgw.api.operations import (
 from smartgw.api.page import LIVE, LiveStreams, OverviewApi, answer
 from smartgw.api.resolve import Resolve
 from smartgw.api.rules import RulesApi
+from smartgw.api.tenants.bundles import BundlesApi
+from smartgw.api.tenants.entitlements import TenantsApi
+from smartgw.api.tenants.gateways import RegistrationsApi
+from smartgw.api.tenants.secrets import SecretsApi
 from smartgw.api.usage import UsageApi
 from smartgw.api.zones import ZonesApi
 from smartgw.telemetry.metrics import Family, by_label, counter
@@ -60,6 +64,9 @@ DESCRIPTION = Operation(
     Access.OPEN,
     (ResponseSpec(200, "The description."),),
 )
+_APART_PUBLIC = frozenset(("health", "discovery"))
+_APART_INTERNAL = _APART_PUBLIC | {"gateway", "hosts"}
+"""Tags of the operations that a gateway apart has. Its operator can look at it and drain it."""
 
 
 class Api:
@@ -85,11 +92,13 @@ class Api:
         discovery = DiscoveryApi(gateway)
         clusters = ClustersApi(gateway)
         domains = Domains(gateway, audit, self._metering if sessions_claim else None)
+        bundles = BundlesApi(gateway)
         self._open: tuple[Bound, ...] = (
             *((HEALTHZ, healthz), *discovery.bounds),
             *clusters.bounds,
             *Resolve(lambda: gateway.dns, self._metering).bounds,
             *domains.for_sessions,
+            *bundles.for_gateways,
         )
         rules = RulesApi(lambda: gateway.durable, audit, lambda: gateway.settings.plugins.dir)
         deletions = Deletions(gateway)
@@ -113,6 +122,10 @@ class Api:
             *control.bounds,
             *KeysApi(lambda: gateway.durable, audit).bounds,
             *rules.bounds,
+            *TenantsApi(lambda: gateway.durable, audit).bounds,
+            *SecretsApi(gateway, audit).bounds,
+            *RegistrationsApi(gateway, audit).bounds,
+            *bundles.bounds,
             *domains.bounds,
             *CertificateControl(lambda: gateway.certificates, audit).bounds,
             *zones.bounds,
@@ -137,6 +150,13 @@ class Api:
             *(self._internal if internal else ()),
             *(self._control if control else ()),
         )
+        if self._gateway.settings.state.sources:
+            tags = _APART_INTERNAL if internal else _APART_PUBLIC
+            bounds = tuple(
+                (one, do)
+                for one, do in bounds
+                if one.tag in tags and one.access is not Access.GATEWAY
+            )
         return _described([*map(self._waits.around, bounds)], internal=internal)
 
     def internal(self, host: str) -> web.Application:

@@ -20,6 +20,8 @@ _TAGS: Final = {
     "apps": "What the platform has decided about apps.",
     "enrolments": "Who may host what.",
     "keys": "Who may call apps that are not for everybody.",
+    "tenants": "What tenants may have, and their secrets.",
+    "bundles": "The state as signed files, and the gateways apart that get them.",
     "hosts": "The hosts of this cluster, in full.",
     "dns": "Answers from our own zones.",
     "zones": "What is in our zones.",
@@ -38,10 +40,12 @@ _SECURITY: Final[Mapping[Access, list[dict[str, list[str]]]]] = {
     Access.OPEN: [],
     Access.SIGNED_IN: [{"session": []}, {"service": []}],
     Access.SERVICE: [{"service": []}],
+    Access.GATEWAY: [{"gateway": []}],
 }
 _SCHEMES: Final = {
     "service": "A token of a configured issuer with the role `service`.",
     "session": "A token of a configured issuer with the role `session`.",
+    "gateway": "The token of a gateway apart.",
 }
 _PARAMETERS: Final[Mapping[str, dict[str, Any]]] = {
     "app_id": {
@@ -94,6 +98,21 @@ _PARAMETERS: Final[Mapping[str, dict[str, Any]]] = {
         "schema": {"type": "string", "minLength": 1, "maxLength": 256},
         "example": "4be1c0a8d2f3e596-2a",
     },
+    "tenant": {
+        "description": "The tenant's id.",
+        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
+        "example": "acme",
+    },
+    "gateway": {
+        "description": "The id of a gateway apart.",
+        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
+        "example": "edge-1",
+    },
+    "secret": {
+        "description": "The name of a secret.",
+        "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$"},
+        "example": "stripe",
+    },
     "token_id": {
         "description": "The id of an enrolment token.",
         "schema": {"type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"},
@@ -135,7 +154,8 @@ def document(operations: Iterable[Operation], *, internal: bool) -> dict[str, An
         "components": {
             "schemas": _schemas(operations),
             "securitySchemes": {
-                name: {"type": "http", "scheme": "bearer", "bearerFormat": "JWT", "description": d}
+                name: {"type": "http", "scheme": "bearer", "description": d}
+                | ({} if name == Access.GATEWAY else {"bearerFormat": "JWT"})
                 for name, d in _SCHEMES.items()
             },
         },

@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from smartgw.api.answers import CALLER, LEFT, REQUEST_ID, ApiError, BadBody, Handler, unauthorized
+from smartgw.api.callers.apart import calling_gateway
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator_proof import NONCE_FIELD
 from smartgw.api.callers.page_sign_in import READER
@@ -49,6 +50,8 @@ class Access(StrEnum):
     OPEN = "open"
     SIGNED_IN = "signed_in"
     SERVICE = "service"
+    GATEWAY = "gateway"
+    """The gateway apart that the path names."""
 
 
 class About(StrEnum):
@@ -225,7 +228,9 @@ class AccessGuard:
         begun = loop.time()
         fields = request.headers.getall("Authorization", ())
         caller = self._credentials.page_caller(fields) if self._internal else None
-        if caller is not None:
+        if access is Access.GATEWAY:
+            caller = self._gateway_apart(request)
+        elif caller is not None:
             if caller.issuer == READER and request.method not in ("GET", "HEAD"):
                 message = "this page may only read; run: smartgw page --write"
                 raise ApiError(403, "read_only", message)
@@ -245,6 +250,12 @@ class AccessGuard:
             if refused is not None:
                 raise refused
         return caller
+
+    def _gateway_apart(self, request: web.Request) -> Caller | None:
+        durable, terminators = self._durable(), self._credentials.auth.trusted_terminators
+        if durable is None or not (found := calling_gateway(request, durable.desired, terminators)):
+            return None
+        return Caller(Role.SERVICE, "gateway apart", found.gateway, found.gateway)
 
     async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the rights of a caller do not cover an operation."""

@@ -19,12 +19,15 @@ BUNDLE: Final = Form(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
 """100,000 apps with ten hostnames each are 40 MB."""
 DIFFERENCE: Final = Form(b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.most)
 MEDIA_TYPE: Final = "application/vnd.smartgw.bundle"
+GENERATION_FIELD: Final = "Smartgw-Generation"
+POLL_SECONDS: Final = 30
+"""Time for which the request of a gateway apart waits for a change."""
 ALL_TENANTS: Final = ("*",)
 """The tenants in the scope of a bundle that has the whole state."""
 
 _SUMS: Final = {"collections": dict, "sha256": str, "version": str}
 _HEAD: Final = frozenset(("scope", "generation", "time", *_SUMS))
-_SCOPE: Final = frozenset(("cluster", "gateway", "tenants"))
+_NOBODY: Final = {"cluster": "", "gateway": "", "tenants": ()}
 _LINE: Final = re.compile(rb"([^\x00- ]+)(?: (.*))?\n")
 _MAX_VALUES: Final = 100_000
 
@@ -39,8 +42,19 @@ class BundleScope:
 
 
 @dataclass(frozen=True, slots=True)
+class HighestSeen:
+    """The highest generation that a gateway has had in force, and its version if that is known."""
+
+    generation: int = 0
+    version: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class BundleHead:
-    """What a bundle says of itself. `time` is in Unix seconds, `sums` as `Checksums.members`."""
+    """What a bundle says of itself. `time` is in Unix seconds, `sums` as `Checksums.members`.
+
+    Its checks raise SnapshotRefused.
+    """
 
     scope: BundleScope
     generation: int
@@ -57,25 +71,9 @@ class BundleHead:
         stamp = {"generation": self.generation, "time": self.time}
         return {"scope": asdict(self.scope), **stamp, **self.sums}
 
-
-@dataclass(frozen=True, slots=True)
-class HighestSeen:
-    """The highest generation that a gateway has had in force, and its version if that is known."""
-
-    generation: int = 0
-    version: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Bundle:
-    """The content of a bundle, or of a difference. Its checks raise SnapshotRefused."""
-
-    head: BundleHead
-    values: RecordValues
-
     def check_scope(self, cluster: str | None, gateway: str | None) -> None:
         """Refuse the bundle of another cluster or gateway. None accepts any."""
-        scope = self.head.scope
+        scope = self.scope
         if cluster not in (None, scope.cluster) or gateway not in (None, scope.gateway):
             detail = f"made for gateway {scope.gateway[:64]!a} of cluster {scope.cluster[:64]!a}"
             raise SnapshotRefused(FileFault.FOREIGN_SCOPE, detail)
@@ -83,20 +81,28 @@ class Bundle:
     def check_sums(self, checksums: Checksums) -> None:
         """Refuse a head that does not have the checksums of the records."""
         for name, value in checksums.members().items():
-            if self.head.sums[name] != value:
-                detail = f"its head has other {name} than its records give"
+            if self.sums[name] != value:
+                detail = f"{name} in its head does not fit its records"
                 raise SnapshotRefused(FileFault.BAD_CHECKSUM, detail)
 
     def check_generation(self, seen: HighestSeen) -> None:
         """Refuse an earlier generation, and another version of the same generation."""
-        generation = self.head.generation
+        generation = self.generation
         if generation < seen.generation:
             detail = f"generation {generation}, and {seen.generation} was in force already"
-        elif generation == seen.generation and seen.version not in (None, self.head.version):
+        elif generation == seen.generation and seen.version not in (None, self.version):
             detail = f"generation {generation} had the version {seen.version} before"
         else:
             return
         raise SnapshotRefused(FileFault.ROLLED_BACK, detail)
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """The content of a bundle, or of a difference."""
+
+    head: BundleHead
+    values: RecordValues
 
 
 def write_bundle(
@@ -152,8 +158,7 @@ def _head(members: Mapping[str, Any]) -> BundleHead:
     for name, kind in {"scope": dict, **_SUMS}.items():
         if not isinstance(members[name], kind):
             raise ValueError(f"{name}: must be {'text' if kind is str else 'an object'}")
-    check_members(members["scope"], _SCOPE)
-    match members["scope"]:
+    match _NOBODY | members["scope"]:
         case {"cluster": str(cluster), "gateway": str(gateway), "tenants": [*tenants]} if all(
             isinstance(tenant, str) for tenant in tenants
         ):

@@ -100,8 +100,12 @@ class Checksums:
         """Yield the keys in order."""
         # As keys, `a-b.x` comes before `a.x`.
         for name in sorted(self._collections, key=lambda name: f"{name}."):
-            for piece in self._collections[name].pieces:
-                yield from (_key(line).decode() for line in piece.splitlines())
+            yield from self.keys_in(name)
+
+    def keys_in(self, collection: str) -> Iterator[str]:
+        """Yield the keys of one collection in order."""
+        for piece in self._collections.get(collection, _Collection([], 0)).pieces:
+            yield from (_key(line).decode() for line in piece.splitlines())
 
     def differing(self, other: "Checksums") -> list[str]:
         """Return the sorted keys that only one of the two has, or whose values differ."""

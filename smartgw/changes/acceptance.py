@@ -10,7 +10,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, Protocol
 
 from smartgw.changes.judged_file import JudgedFile
@@ -21,7 +21,9 @@ from smartgw.problems.report import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.records import subject_of
 from smartgw.state.rule_records import ruled_app
+from smartgw.state.vault import Vault, make_vault, sealed_by
 from smartgw.state.view import OnChange
+from smartgw.tenants.records import SECRETS, Secret
 from smartgw.wiring import own_identity
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.tasks import end, wait_at_most
@@ -222,6 +224,8 @@ class Acceptance:
         wanted_version, version, counts = await asyncio.to_thread(
             lambda: (wanted.version, in_force.version, in_force.checksums.counts)
         )
+        if SECRETS in counts:
+            refused += await asyncio.to_thread(list, _locked(wanted, self._vault))
         last_good = None if self.report is None else self.report.last_good_version
         return StateReport(
             generation=min((one.before for one in held), default=wanted.generation),
@@ -234,6 +238,10 @@ class Acceptance:
             refused=tuple(heapq.nlargest(MAX_REFUSALS, refused, key=lambda one: one.generation)),
         )
 
+    @cached_property
+    def _vault(self) -> Vault | None:
+        return make_vault(self._gateway.settings)
+
     def _tell(self, report: StateReport) -> None:
         before, self.report = self.report, report
         for refusal in report.refused:
@@ -241,6 +249,18 @@ class Acceptance:
                 self._audit("change.refuse", refusal.model_dump(exclude_none=True))
         if report != before:
             self.on_report()
+
+
+def _locked(wanted: Desired, vault: Vault | None) -> Iterator[ReportedRefusal]:
+    """Yield the secrets whose key this gateway lacks. Rules that name one let no request pass."""
+    ours = () if vault is None else (vault.key_id, vault.second)
+    for stored in filter(None, map(wanted.stored, wanted.checksums.keys_in(SECRETS))):
+        if isinstance(secret := stored.record, Secret) and sealed_by(secret.sealed) not in ours:
+            yield ReportedRefusal(
+                generation=stored.revision + wanted.lift,
+                reason=NackReason.LOCKED_SECRET,
+                detail=f"{subject_of(secret.key)}: name the same vault.key_file at all gateways",
+            )
 
 
 def _unreadable(wanted: Desired) -> Iterator[ReportedRefusal]:

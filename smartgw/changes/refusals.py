@@ -32,6 +32,7 @@ class NackReason(StrEnum):
     MISSING_PLUGIN = "missing_plugin"
     CRASHED = "crashed"
     BAD_RECORD = "bad_record"
+    LOCKED_SECRET = "locked_secret"
     NOT_ON_DISK = "not_on_disk"
 
 

@@ -8,6 +8,7 @@ from smartgw.problems.report import GatewayReport, ReportedRefusal
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import form_of, kind_of, subject_of
+from smartgw.state.tenants.ownership import tenants_of
 
 FIRST_FORMS: Final[Mapping[str, int]] = dict.fromkeys(
     ("apps", "enrolments", "zones", "zoneparts", "domains", "probers"), 1
@@ -30,6 +31,18 @@ class GatewayAnswers:
     refused: dict[str, ReportedRefusal] = field(default_factory=dict)
     silent: list[str] = field(default_factory=list)
     final: bool = True
+
+    def for_tenant(self, others: Collection[str]) -> "GatewayAnswers":
+        """Return them without the gateways of others, and without details, which name apps."""
+        return GatewayAnswers(
+            [name for name in self.acked if name not in others],
+            {
+                name: refusal.model_copy(update={"detail": ""})
+                for name, refusal in self.refused.items()
+                if name not in others
+            },
+            [name for name in self.silent if name not in others],
+        )
 
     def members(self) -> dict[str, object]:
         """Return the answers as JSON values."""
@@ -65,15 +78,17 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
 
     A record that it cannot read already may change, so that a key can always be revoked.
     """
-    needed: dict[tuple[str, int], str] = {}
+    needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
     for key, record in change.items():
         if record is not None:
             before, kind, form = desired.record(key), kind_of(key), form_of(record)
             if form > max(FIRST_FORMS.get(kind, 0), 0 if before is None else form_of(before)):
-                needed.setdefault((kind, form), key)
+                needed.setdefault((kind, form, tenants_of(desired, record)), key)
     reporting = [report for report, current in reports if current] if needed else []
-    for (kind, form), key in needed.items():
-        older = sorted(one.name for one in reporting if (one.reads or {}).get(kind, 0) < form)
+    for (kind, form, tenants), key in needed.items():
+        # A gateway apart can hold up its own tenants only.
+        getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})
+        older = sorted(one.name for one in getting if (one.reads or {}).get(kind, 0) < form)
         if older:
             message = (
                 f"the version of {', '.join(older[:10])} is too old to read this "

@@ -29,6 +29,9 @@ COMMANDS = {
     "owner": "",
     "apps": "",
     "keys": "",
+    "tenants": "",
+    "secrets": "",
+    "bundle": "gateway",
     "rules": "gateway",
     "apply": "",
     "diff": "",
@@ -77,7 +80,7 @@ class CommandError(Exception):
 
 
 class Command(Protocol):
-    """The interface of each command's module. It may also have ACTIONS, one of them `list`."""
+    """The interface of each command's module. It may also have ACTIONS."""
 
     HELP: str
     EXAMPLES: str
@@ -136,7 +139,9 @@ def make_parser(wanted: Collection[str]) -> Parser:
                 actions = command.add_subparsers(dest="action", metavar="ACTION")
                 added = {action: _add(actions, action, each) for action, each in listed.items()}
                 # Without an action, the command lists.
-                command.set_defaults(action="list", **vars(added["list"].parse_args([])))
+                actions.required = "list" not in added
+                if not actions.required:
+                    command.set_defaults(action="list", **vars(added["list"].parse_args([])))
         else:
             commands.add_parser(name, help=None if wanted else _help(name))
     return parser

@@ -113,7 +113,7 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
     for one in changed if dry_run else changed[:_LISTED]:
         yield f"{_SIGNS[one['action']]} {one['record']}"
         if dry_run and one["after"] is not None:
-            yield from (f"    {line}" for line in _differing("", one["before"], one["after"]))
+            yield from (f"    {line}" for line in differing("", one["before"], one["after"]))
     if not dry_run and len(changed) > _LISTED:
         yield f"and {len(changed) - _LISTED} more"
     yield from (f"note: {text}" for text in applied["advice"])
@@ -126,11 +126,12 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
         yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{same}"
 
 
-def _differing(path: str, before: Any, after: Any) -> Iterator[str]:
+def differing(path: str, before: Any, after: Any) -> Iterator[str]:
+    """Yield a line for each member below `path` in which two JSON values differ."""
     if isinstance(before, dict | None) and isinstance(after, dict | None):
         before, after = before or {}, after or {}
         for name in before | after:
-            yield from _differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
+            yield from differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
     elif isinstance(before, list | None) and isinstance(after, list | None):
         old, new = [*map(_text, before or ())], [*map(_text, after or ())]
         for kind, start, end, new_start, new_end in SequenceMatcher(None, old, new).get_opcodes():

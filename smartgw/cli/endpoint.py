@@ -32,7 +32,7 @@ ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
 TIMEOUT = 10.0
 LONG_TIMEOUT = 120.0
 """For a body that is not JSON: a zone of 100,000 records takes ten seconds to be read."""
-MAX_ANSWER = 64 << 20
+MAX_ANSWER = 512 << 20
 PAGE = 1000
 _ADDRESS = re.compile(
     r"(?:(?P<scheme>https?)://)?(?P<host>[\w.-]+|\[[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{1,5}))?/?",

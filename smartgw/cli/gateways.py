@@ -4,7 +4,8 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli.endpoint import GATEWAY, WHERE, ask_any, done, endpoints
+from smartgw.cli import gateways_apart
+from smartgw.cli.endpoint import GATEWAY, WHERE, action, ask_any, done, endpoints
 from smartgw.cli.layout import beside, listing, tell
 
 HELP = "show which changes each gateway has in force, and what it refuses"
@@ -12,16 +13,23 @@ EXAMPLES = f"""\
 A generation is the number of a change. Gateways with the same version have the same records in
 force. The exit code is 1 if a gateway refuses a change, is 10 s behind, or is silent for 60 s.
 
+A gateway apart has no access to the state. It gets the records of its tenants as signed bundles.
+
 {WHERE}
 examples:
   smartgw gateways
   smartgw gateways --json
+  smartgw gateways add edge-1 --tenant acme
+  smartgw gateways rotate edge-1
 """
 
 ARGUMENTS = GATEWAY
+ACTIONS = {"list": action("the gateways, by their reports"), **gateways_apart.ACTIONS}
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.action != "list":
+        return gateways_apart.run(args)
     found = done(ask_any(endpoints(args), "GET", "/api/v3/gateways")[1])
     tell(found, _lines(found), as_json=args.json)
     return 1 if any(one["degraded"] for one in found["gateways"]) else 0
@@ -42,6 +50,8 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE")
     yield from listing(heads, rows, "this gateway has no shared state", len(rows))
     for name, one in gateways.items():
+        if tenants := one.get("tenants"):
+            yield f"{name} stands apart, for {', '.join(tenants)}"
         for refusal in one["refused"]:
             yield f"{name} refuses generation {refusal['generation']}: {refusal['reason']}"
             yield from beside("  ", refusal["detail"])

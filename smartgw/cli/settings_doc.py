@@ -52,7 +52,7 @@ def _sections() -> Iterator[str]:
     for name, kind in tables:
         yield f"## [{name}]\n\n{(kind.__doc__ or '').strip()}\n"
         for key, field in kind.model_fields.items():
-            yield _setting(key, f"{name}__{key}", field)
+            yield _setting(field.alias or key, f"{name}__{field.alias or key}", field)
         for key, field in kind.model_fields.items():
             for inner in get_args(field.annotation)[:1]:
                 if isinstance(inner, type) and issubclass(inner, BaseModel):

@@ -350,6 +350,12 @@ class AuthConfig(Section):
         description="Whether services can control the gateway on its public `hostnames`. With "
         "false, this is possible only at the internal listener.",
     )
+    trusted_terminators: Networks = Field(
+        default=(),
+        examples=[["127.0.0.1/32"]],
+        description="Proxies that end TLS in front of the internal listener, and tell the client "
+        "certificates of gateways apart in `Client-Cert`. Anyone there can claim any certificate.",
+    )
     issuer: tuple[IssuerConfig, ...] = Field(
         default=(),
         max_length=16,
@@ -703,6 +709,18 @@ class Settings(Section):
         needs_it, fault, remedy, member = _WITHOUT_BUCKET[str(info.field_name)]
         if state and not state.bucket and needs_it(value):
             refuse(fault, remedy, member)
+        return value
+
+    @field_validator("state", "dns")
+    @classmethod
+    def _traffic_only(cls, value: Any, info: ValidationInfo) -> Any:
+        state, certs = info.data.get("state", value), info.data.get("certs")
+        if isinstance(state, StateConfig) and state.sources:
+            if value is not state and value.listen:
+                refuse("is named, and a gateway apart has no zones", "remove it", "listen")
+            if certs and certs.authorities:
+                fault = "stands beside certs.authorities, and a gateway apart orders nothing"
+                refuse(fault, "give it certificates as [[certs.files]]", "from")
         return value
 
     @field_validator("identity")

@@ -40,6 +40,8 @@ _SECRETS = {
     _TSIG_KEY: 0o600,
     ("bus", "nkey_seed_file"): 0o600,
     ("store", "password_file"): 0o600,
+    ("state", "token_file"): 0o600,
+    ("state", "cert_file"): 0o640,
     ("certs", "external_accounts", "key_file"): 0o600,
     ("certs", "dns_updates", "key_file"): 0o600,
     # Systems have a group of programs that may read these.
@@ -362,7 +364,7 @@ def _model(field: FieldInfo) -> type[BaseModel] | None:
 def _fields(model: type[BaseModel], above: Key = ()) -> Iterator[tuple[Key, FieldInfo]]:
     """Yield each setting with its key, sections and arrays of tables before their members."""
     for name, field in model.model_fields.items():
-        key = (*above, name)
+        key = (*above, field.alias or name)
         yield key, field
         if inner := _model(field):
             yield from _fields(inner, key)

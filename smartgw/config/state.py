@@ -3,11 +3,26 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, StringConstraints, ValidationInfo, field_validator
+from pydantic import (
+    AfterValidator,
+    ConfigDict,
+    Field,
+    StringConstraints,
+    ValidationInfo,
+    field_validator,
+)
 
-from smartgw.config.values import FilePath, Seconds, Section, refuse
+from smartgw.config.values import FilePath, Seconds, Section, ValidatorUrl, refuse, unique
+from smartgw_hosts.protocol.identity import PublicKey
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
+
+
+def _public_key(value: str) -> str:
+    try:
+        return PublicKey.parse(value).text
+    except ValueError:
+        refuse("is not a public key", "write it as `smartgw gateways add` prints it: ed25519:...")
 
 
 class TrustConfig(Section):
@@ -55,6 +70,8 @@ class IdentityConfig(Section):
 class StateConfig(Section):
     """The shared state of all gateways, and the files that outlive a restart."""
 
+    model_config = ConfigDict(serialize_by_alias=True)
+
     dir: FilePath | None = Field(
         default=None,
         examples=["/var/lib/smartgw"],
@@ -81,6 +98,58 @@ class StateConfig(Section):
         "Each read transfers 40 MB for 100,000 apps. Certificates are larger, and are read a "
         "twelfth as often.",
     )
+    sources: Annotated[tuple[ValidatorUrl, ...], AfterValidator(unique)] = Field(
+        default=(),
+        alias="from",
+        max_length=16,
+        examples=[["https://api.smart-app.example"]],
+        description="URLs of the API of gateways of this cluster. With them, this gateway stands "
+        "apart: it gets signed bundles of its own tenants there, and never uses the bucket.",
+    )
+    keys: tuple[Annotated[str, AfterValidator(_public_key)], ...] = Field(
+        default=(),
+        validate_default=True,
+        max_length=2,
+        examples=[["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"]],
+        description="For a gateway apart: the public key of the cluster, which signs its bundles. "
+        "Name two while the cluster changes its key.",
+    )
+    token_file: FilePath | None = Field(
+        default=None,
+        validate_default=True,
+        examples=["/etc/smartgw/gateway.token"],
+        description="For a gateway apart: file with the token from `smartgw gateways add`, readable"
+        " by its owner only. A new token is used without a restart.",
+    )
+    cert_file: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/gateway.pem"],
+        description="For a gateway apart: PEM file with a client certificate and its key.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/sources-ca.pem"],
+        description="PEM file with the trusted authorities for `state.from`. By default the "
+        "system's.",
+    )
+
+    @field_validator("sources")
+    @classmethod
+    def _has_a_state(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        if value and info.data.get("bucket") == "":
+            refuse('stands beside bucket = "", which turns the state off', "remove state.bucket")
+        return value
+
+    @field_validator("keys", "token_file")
+    @classmethod
+    def _as_sources_need(cls, value: object, info: ValidationInfo) -> object:
+        sources = info.data.get("sources")
+        if sources and not value:
+            remedy = "write the settings that `smartgw gateways add` prints"
+            refuse("is missing, and state.from needs it", remedy)
+        if value and sources == ():
+            refuse("is for a gateway apart", "write from under [state], or remove this")
+        return value
 
     @property
     def required(self) -> bool:

@@ -157,6 +157,11 @@ class ClusterLayout:
         """The folder for the user's plugins, which all clusters share."""
         return self.folder / "plugins"
 
+    @property
+    def vault(self) -> Path:
+        """The key for secrets, which all clusters share."""
+        return self.folder / "vault.seed"
+
     def seed(self, host_id: str) -> Path:
         return self.folder / f"{host_id}.seed"
 
@@ -211,8 +216,9 @@ class ClusterLayout:
         enrolment: list[str] = []
         # What was decided in the last demo is in force before the bus has elected its leaders. The
         # file of it is signed by the cluster's key. The hosts of that demo are gone.
-        if not self.file("cluster.seed").exists():
-            fresh_key(self.file("cluster.seed"))
+        for path in (self.file("cluster.seed"), self.vault):
+            if not path.exists():
+                fresh_key(path)
         for kept in self._state(clusters).glob("*"):
             if not kept.name.startswith("desired"):
                 kept.unlink()
@@ -295,6 +301,7 @@ class ClusterLayout:
             "trust": {"mode": "enrolment", "file": str(self.file("enrolment.toml"))},
             "store": {"servers": [f"valkey://{self.valkey}"]},
             "identity": {"seed_file": str(self.file("cluster.seed"))},
+            "vault": {"key_file": str(self.vault)},
             "peers": {"file": str(self.directory)},
             "state": {
                 "dir": str(self._state(clusters)),

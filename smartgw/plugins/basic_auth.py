@@ -9,6 +9,7 @@ from smartgw.errors import Reason
 from smartgw.plugins.passwords import NO_PASSWORD, is_hash
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.routed import Routed
+from smartgw.tenants.secret_names import secret_in
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -48,8 +49,10 @@ class BasicAuthPlugin(Plugin):
         self._hashes: dict[bytes, str] = {}
         users = settings.form("users")
         for name in users:
-            hashed = users.text(name, _MAX_TEXT)
-            if not is_hash(hashed):
+            hashed = settings.revealed(written := users.text(name, _MAX_TEXT))
+            # While rules are only checked, a secret is still its name.
+            is_name = hashed is written and secret_in(written)[1] is not None
+            if not is_name and not is_hash(hashed):
                 users.refuse(name, "must be a hash: run `smartgw hash`")
             if ":" in name or not name:
                 users.refuse(name, "must be a name without colons")

@@ -20,6 +20,7 @@ from smartgw.plugins.rewrite import RedirectPlugin, RewritePlugin
 from smartgw.plugins.timeout import TimeoutPlugin
 from smartgw.rules.document import RulesFault, RulesRefused
 from smartgw.rules.form import shown
+from smartgw.tenants.secret_names import Reveal, secrets_in
 
 PLUGINS: Final[Mapping[str, type[Plugin]]] = {
     "addresses": AddressesPlugin,
@@ -39,7 +40,12 @@ PLUGINS: Final[Mapping[str, type[Plugin]]] = {
 }
 
 
-def read_plugin(value: object, pointer: str, variables: frozenset[str] = frozenset()) -> Plugin:
+def read_plugin(
+    value: object,
+    pointer: str,
+    variables: frozenset[str] = frozenset(),
+    reveal: Reveal | None = None,
+) -> Plugin:
     """Return the plugin of an entry, such as `{"body": {"most": 1000}}`.
 
     `variables`: those that all paths of its route have. Raises RulesRefused with all faults.
@@ -52,9 +58,12 @@ def read_plugin(value: object, pointer: str, variables: frozenset[str] = frozens
         message = f"there is no plugin {shown(name)}; there are {', '.join(PLUGINS)}"
         raise RulesRefused(RulesFault(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
-    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables)
+    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables, reveal)
     plugin = PLUGINS[name](form)
     form.end()
+    if not form.faults and form.secrets != len(secrets_in(entry.encode())):
+        places = "request fields of headers, users of basic_auth, and settings of python"
+        form.refuse("", f"would show a secret; secrets can stand in {places}")
     if form.faults:
         raise RulesRefused(*form.faults)
     return plugin

@@ -47,8 +47,10 @@ class FieldChanges:
 class _Reader:
     """Reads these changes from rules. `ours` tells which fields belong to the gateway."""
 
-    def __init__(self, form: RulesForm, ours: Callable[[bytes], bool]) -> None:
-        self._ours = ours
+    def __init__(
+        self, form: RulesForm, ours: Callable[[bytes], bool], revealed: Callable[[str], str] = str
+    ) -> None:
+        self._ours, self._revealed = ours, revealed
         removed = form.texts("remove", _MAX_FIELDS)
         names = [self._name(form, pointer, name) for pointer, name in removed]
         setting, adding = self._lines(form, "set"), self._lines(form, "add")
@@ -71,7 +73,7 @@ class _Reader:
         """Return the name and the line of each field of a member."""
         fields, found = form.form(member), []
         for name in fields:
-            value = fields.text(name, _MAX_VALUE).strip(" \t").encode()
+            value = self._revealed(fields.text(name, _MAX_VALUE)).strip(" \t").encode()
             if value.translate(None, LINE_BYTES):
                 fields.refuse(name, "has a control character in its value; leave it out")
             read = self._name(form, fields.pointer_of(name), name)
@@ -84,7 +86,9 @@ class HeadersPlugin(Plugin):
 
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)
-        self._request = _Reader(settings.form("request"), ours_in_requests).changes
+        self._request = _Reader(
+            settings.form("request"), ours_in_requests, settings.revealed
+        ).changes
         self._response = _Reader(settings.form("response"), ours_in_responses).changes
         self.responds = bool(self._response)
 

@@ -11,6 +11,7 @@ from smartgw.errors import Reason
 from smartgw.rules.form import RulesForm
 from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw.tenants.secret_names import Reveal, secret_in
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -40,15 +41,37 @@ class PluginForm(RulesForm):
         name: the name of the plugin.
         entry: the whole entry as canonical JSON.
         variables: the variables that the paths of its route have.
+        secrets: how many of its texts were read as secrets.
     """
 
     def __init__(
-        self, name: str, value: object, place: str, entry: str, variables: frozenset[str]
+        self,
+        name: str,
+        value: object,
+        place: str,
+        entry: str,
+        variables: frozenset[str],
+        reveal: Reveal | None,
     ) -> None:
+        """Without `reveal` the entry is only checked, and secrets stay names."""
         super().__init__(value, place, [])
         self.name = name
         self.entry = entry
         self.variables = variables
+        self.secrets = 0
+        self._reveal = reveal
+
+    def revealed(self, text: str) -> str:
+        """Return a text with the value of the secret that it names, if any. Never show it."""
+        before, name = secret_in(text)
+        self.secrets += name is not None
+        if name is None or self._reveal is None:
+            return text
+        try:
+            return before + self._reveal(name)
+        except LookupError as error:
+            self.refuse("", str(error))
+            return text
 
 
 class Plugin(PluginEntry):

@@ -42,6 +42,14 @@ class CallPython(Ask):
 FAILED: Final = "failed"
 
 
+def _revealed(value: object, settings: PluginForm) -> object:
+    if isinstance(value, Mapping):
+        return {name: _revealed(member, settings) for name, member in value.items()}
+    if isinstance(value, list):
+        return [_revealed(member, settings) for member in value]
+    return settings.revealed(value) if isinstance(value, str) else value
+
+
 class PythonPlugin(Plugin):
     """Passes requests and responses to a file.
 
@@ -63,7 +71,7 @@ class PythonPlugin(Plugin):
         own = settings.value("settings")
         if own is not None and not isinstance(own, Mapping):
             settings.refuse("settings", "must be an object")
-        self._settings = own or {}
+        self._settings = _revealed(own or {}, settings)
         on_failure = settings.text("on_failure", 10, "refuse")
         if on_failure not in ("refuse", "pass"):
             settings.refuse("on_failure", 'must be "refuse" or "pass"')

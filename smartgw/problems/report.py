@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from smartgw.bundles.bundle import BundleScope
 from smartgw.problems.history import Course
 from smartgw.problems.problem import (
     PartFault,
@@ -177,6 +178,7 @@ class GatewayReport(Reported):
         leads: it has the lease of rollouts.
         drained: it takes no requests, so it counts in no rollout.
         nonce: that of its last probe (16.18).
+        tenants: those of a gateway apart. Any other has none.
     """
 
     gateway: Name
@@ -199,6 +201,7 @@ class GatewayReport(Reported):
     leads: bool = False
     drained: bool = False
     nonce: Name = ""
+    tenants: tuple[Name, ...] = ()
 
     @property
     def name(self) -> str:
@@ -212,15 +215,30 @@ class GatewayReport(Reported):
         return self.revision + lift if self.reads is None and self.revision is not None else None
 
     def encode(self, identity: Identity | None) -> bytes:
-        """Return the message: a signature by the cluster's key, or zeros without one, then JSON.
+        """Return the message: a signature by the cluster's key, or zeros without one, then JSON."""
+        return signed(CONTEXT, self.as_json(), identity)
 
-        Problems are left out from the end until it fits.
-        """
+    def as_apart(self, scope: BundleScope, bucket: str) -> "GatewayReport":
+        """Return what is believed of a gateway apart: nothing by which others would act."""
+        known = {"cluster": scope.cluster, "gateway": scope.gateway, "tenants": scope.tenants}
+        state = self.state and self.state.model_copy(update={"lift": 0})
+        silenced = {
+            "places": (),
+            "idle": (),
+            "tunnelled": 0,
+            "awaits": 0,
+            "leads": False,
+            "nonce": "",
+        }
+        return self.model_copy(update={**known, **silenced, "bucket": bucket, "state": state})
+
+    def as_json(self) -> bytes:
+        """Return the report. Problems are left out from the end until it fits."""
         report = self
         while len(data := report.model_dump_json().encode()) > MAX_BYTES and report.problems:
             fewer = report.problems[: len(report.problems) // 2]
             report = report.model_copy(update={"problems": fewer})
-        return signed(CONTEXT, data, identity)
+        return data
 
 
 def signed(context: bytes, data: bytes, identity: Identity | None) -> bytes:
@@ -257,7 +275,9 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayRe
         check_id("gateway id", report.gateway)
     except (ValidationError, ValueError):
         return None
-    return report if subject == subject_of(report.cluster, report.gateway) else None
+    # Any gateway of its cluster speaks for one apart.
+    sender = subject.split(".")[-2] if report.tenants else report.gateway
+    return report if subject == subject_of(report.cluster, sender) else None
 
 
 def subject_of(cluster: str, gateway: str) -> str:
@@ -321,12 +341,17 @@ class ReportBook:
     def dialled(self, cluster: str, now: float) -> Iterator[GatewayReport]:
         """Yield the reports of a cluster's gateways that need tunnels."""
         for one in self._heard.values():
-            if one.report.cluster == cluster and now - one.at < PLACES_SECONDS:
+            if (
+                one.report.cluster == cluster
+                and not one.report.tenants
+                and now - one.at < PLACES_SECONDS
+            ):
                 yield one.report
 
     def gateways(self, cluster: str) -> Iterator[Subject]:
-        """Yield the known gateways of a cluster."""
-        return (gateway_subject(*key) for key in self._heard if key[0] == cluster)
+        """Yield the known gateways of a cluster, but for those apart."""
+        reports = (one.report for one in self._heard.values() if not one.report.tenants)
+        return (gateway_subject(cluster, one.gateway) for one in reports if one.cluster == cluster)
 
     def is_outdated(self, report: GatewayReport) -> bool:
         """Return whether a gateway does not follow the shared state, as it or its reports tell."""

@@ -44,6 +44,7 @@ from smartgw.routing.tunnels import TUNNEL, TunnelPlace
 from smartgw.rules.document import OtherUrls
 from smartgw.rules.table import RouteTable
 from smartgw.state.desired import Desired
+from smartgw.state.vault import make_vault
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
@@ -145,7 +146,9 @@ class LocalDataPlane:
             # Which of them are suspended is not known yet where there is a state to be read.
             announced=not settings.state.bucket,
         )
-        self._announced = settings.apps == "announced"
+        self._vault = make_vault(settings)
+        # A gateway apart cannot tell an unregistered app from a closed one of another tenant.
+        self._announced = settings.apps == "announced" and not settings.state.sources
         self._settled = not settings.state.bucket
         self._desired = Desired()
         self._trials: dict[str, TrialTable] = {}
@@ -338,7 +341,7 @@ class LocalDataPlane:
     async def with_rules(self, updates: Sequence[Update]) -> Sequence[Update]:
         """Read long rules in a thread, so that requests go on meanwhile."""
         return [
-            await self._aside.run(ruled, update)
+            await self._aside.run(ruled, update, self._vault)
             if isinstance(update, AppUpdate) and _has_long_rules(update)
             else update
             for update in updates
@@ -349,9 +352,11 @@ class LocalDataPlane:
         known: list[AppUpdate | DomainUpdate] = []
         for update in updates:
             if isinstance(update, PlatformUpdate):
-                self._platform = platform_plugins(update.rules)
+                self._platform = platform_plugins(update, self._vault)
             else:
-                known.append(ruled(update) if isinstance(update, AppUpdate) else update)
+                known.append(
+                    ruled(update, self._vault) if isinstance(update, AppUpdate) else update
+                )
         self._table.register(known, gone)
         for update in known:
             if isinstance(update, AppUpdate):
@@ -367,7 +372,9 @@ class LocalDataPlane:
 
         before, table, filters = self._trials, self._table, self._proxy.filters
         made = [
-            await self._aside.run(TrialTable, trial, table, before.get(trial.rollout_id))
+            await self._aside.run(
+                TrialTable, trial, table, before.get(trial.rollout_id), self._vault
+            )
             for trial in trials
         ]
         self._trials = {one.trial.rollout_id: one for one in made}

@@ -19,6 +19,7 @@ from smartgw.routing.policy import AppPolicy
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.routing.trial import RolloutSide, Trial
+from smartgw.state.vault import Vault
 from smartgw.transport.exchange import Exchange
 
 
@@ -28,20 +29,24 @@ class TrialTable:
     `before` is that of the same rollout, whose rules are not read again.
     """
 
-    def __init__(self, trial: Trial, table: RoutingTable, before: "TrialTable | None") -> None:
+    def __init__(
+        self, trial: Trial, table: RoutingTable, before: "TrialTable | None", vault: Vault | None
+    ) -> None:
+        self._vault = vault
         self.trial = trial
-        self.platform = platform_plugins(None if trial.platform is None else trial.platform.rules)
-        self._rules = {app.app_id: app.rules for app in trial.apps}
+        self.platform = () if trial.platform is None else platform_plugins(trial.platform, vault)
+        self._rules = {app.app_id: (app.rules, app.secrets) for app in trial.apps}
         self.apps: dict[str, AppUpdate] = {
-            app.app_id: ruled(app) if before is None else before.ruled(app) for app in trial.apps
+            app.app_id: ruled(app, vault) if before is None else before.ruled(app)
+            for app in trial.apps
         }
         self._table = table
         self._made: tuple[Snapshot, Snapshot] | None = None
 
     def ruled(self, app: AppUpdate) -> AppUpdate:
         """Return an app with its rules in its policy. Known rules are not read again."""
-        if app.rules is None or app.rules != self._rules.get(app.app_id):
-            return ruled(app)
+        if app.rules is None or (app.rules, app.secrets) != self._rules.get(app.app_id):
+            return ruled(app, self._vault)
         policy = replace(app.policy, rules=self.apps[app.app_id].policy.rules)
         return replace(app, policy=policy, rules=None)
 

@@ -2,17 +2,19 @@
 
 import logging
 from dataclasses import replace
-from typing import Final
+from functools import partial
 
 from smartgw.config.proxies import FROM_PROXIES
 from smartgw.plugins.catalogue import read_plugin
 from smartgw.routing.names import canonical_label
-from smartgw.routing.table import AppUpdate
+from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.rules.document import Rules, RulesFault, RulesRefused
 from smartgw.rules.form import RulesForm
 from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.reader import Readers, read_plugins, read_rules
 from smartgw.rules.table import RouteTable
+from smartgw.state.vault import Vault, reveal
+from smartgw.tenants.secret_names import Reveal
 from smartgw.transport import headers
 from smartgw_hosts.http.heads import HOST, KEPT, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -26,31 +28,31 @@ def _passes(name: bytes) -> bool:
     return kind in (PASS, MARK, HOST) or kind >= KEPT
 
 
-READERS: Final = Readers(read_plugin, _passes, canonical_label)
-
-
-def read(value: object) -> Rules:
+def read(value: object, secrets: Reveal | None = None) -> Rules:
     """Return the rules of a JSON value. Raises RulesRefused with all faults."""
-    return read_rules(value, READERS)
+    return read_rules(
+        value, Readers(partial(read_plugin, reveal=secrets), _passes, canonical_label)
+    )
 
 
-def read_platform(value: object) -> tuple[PluginEntry, ...]:
+def read_platform(value: object, secrets: Reveal | None = None) -> tuple[PluginEntry, ...]:
     """Return the plugins for all apps. Raises RulesRefused with all faults."""
     faults: list[RulesFault] = []
     form = RulesForm(value, "", faults)
-    plugins = read_plugins(form, read_plugin)
+    plugins = read_plugins(form, partial(read_plugin, reveal=secrets))
     form.end()
     if faults:
         raise RulesRefused(*faults)
     return plugins
 
 
-def ruled(update: AppUpdate) -> AppUpdate:
+def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
     """Return the update of an app with its rules in its policy."""
     if update.rules is None:
         return update
     try:
-        table = RouteTable(update.app_id, read(parse_object(update.rules)))
+        rules = read(parse_object(update.rules), partial(reveal, vault, update.secrets))
+        table = RouteTable(update.app_id, rules)
     except Exception as error:
         # Another version wrote them, or it is an error of ours, which must not hold up other apps.
         _log.error("the rules of app %r cannot be read: %r", update.app_id, error)
@@ -58,12 +60,12 @@ def ruled(update: AppUpdate) -> AppUpdate:
     return replace(update, policy=replace(update.policy, rules=table), rules=None)
 
 
-def platform_plugins(document: bytes | None) -> tuple[PluginEntry, ...] | None:
+def platform_plugins(update: PlatformUpdate, vault: Vault | None) -> tuple[PluginEntry, ...] | None:
     """Return the stored plugins for all apps, or None if they cannot be read."""
-    if document is None:
+    if update.rules is None:
         return ()
     try:
-        return read_platform(parse_object(document))
+        return read_platform(parse_object(update.rules), partial(reveal, vault, update.secrets))
     except Exception as error:
         _log.error("the plugins for all apps cannot be read: %r", error)
         return None

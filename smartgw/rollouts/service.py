@@ -99,7 +99,11 @@ class Rollouts:
             for rollout_id in before | self._known:
                 self._note(before.get(rollout_id), rollout_in(desired, rollout_id))
             (self._active.set if found else self._active.clear)()
-        if difference.rollouts or not self._apps.isdisjoint(difference.apps):
+        if (
+            difference.rollouts
+            or (self._known and difference.secrets)
+            or not self._apps.isdisjoint(difference.apps)
+        ):
             self._changed.set()
 
     async def in_force(self) -> None:

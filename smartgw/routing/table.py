@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.routing.reserved import Reserved, default_label
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost, shares_of
+from smartgw.tenants.records import Secret
 from smartgw_hosts.protocol.enrolment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 
@@ -58,6 +59,7 @@ class AppUpdate:
         policy: its routing policy.
         tenant: whose app it is, empty if it is nobody's.
         rules: its rules as JSON (contract 15.1), None without any. Empty: they cannot be read.
+        secrets: those that its rules name, still sealed.
     """
 
     app_id: str
@@ -66,13 +68,15 @@ class AppUpdate:
     policy: AppPolicy
     rules: bytes | None = None
     tenant: str = ""
+    secrets: tuple[Secret, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class PlatformUpdate:
-    """The platform's plugins, for all apps. `rules` is as in `AppUpdate`."""
+    """The platform's plugins, for all apps. Its members are as in `AppUpdate`."""
 
     rules: bytes | None
+    secrets: tuple[Secret, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

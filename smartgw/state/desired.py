@@ -5,7 +5,7 @@ apps claim a name, the record with the lower revision gets it, so all gateways a
 """
 
 import base64
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -33,13 +33,16 @@ from smartgw.state.records import (
 )
 from smartgw.state.rule_records import (
     PLATFORM,
+    RULES,
     RulesHead,
     RulesPart,
     ruled_app,
     rules_key,
     rules_part_key,
 )
-from smartgw.state.zone_records import ZoneHead, origin_of_key
+from smartgw.state.zone_records import ZoneHead, ZonePart, origin_of_key
+from smartgw.tenants.records import SECRETS, Secret, secret_key
+from smartgw.tenants.secret_names import secrets_in
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
@@ -122,6 +125,11 @@ class StateDifference:
     keys: frozenset[str] = frozenset()
     rollouts: bool = field(default=False, kw_only=True)
     written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
+
+    @property
+    def secrets(self) -> bool:
+        """Whether a secret was written or deleted."""
+        return any(key.startswith(SECRETS) for keys in self.written.values() for key in keys)
 
     def __bool__(self) -> bool:
         named = self.apps or self.zones or self.domains or self.keys
@@ -310,12 +318,31 @@ class Desired:
         ]
         return head.content + b"".join(pieces) if len(pieces) == len(parts) else b""
 
+    def secret_keys(self, app_id: str) -> dict[str, str]:
+        """Return the keys of the secrets that the rules of an app name, by their names."""
+        names = secrets_in(self.rules(app_id))
+        tenant = self.tenant_of(app_id) if names else None
+        if tenant is None and app_id != PLATFORM:
+            return {}
+        return {name: secret_key(tenant, name) for name in names}
+
+    def secrets(self, app_id: str) -> tuple[Secret, ...]:
+        """Return those of these secrets that are there."""
+        found = map(self.record, self.secret_keys(app_id).values())
+        return tuple(secret for secret in found if isinstance(secret, Secret))
+
+    def using(self, secret_keys: Set[str]) -> Iterator[str]:
+        """Yield the apps whose rules name one of some secrets; O(n)."""
+        for app_id in (ruled_app(key) for key in self.records if key.startswith(RULES)):
+            if app_id is not None and not secret_keys.isdisjoint(self.secret_keys(app_id).values()):
+                yield app_id
+
     def update(self, app_id: str) -> AppUpdate | DomainUpdate | PlatformUpdate | None:
         """Return the update of an app or a domain for the routing table, or None if it is not
         registered.
         """
         if app_id == PLATFORM:
-            return PlatformUpdate(self.rules(PLATFORM))
+            return PlatformUpdate(self.rules(PLATFORM), self.secrets(PLATFORM))
         if (domain := domain_of(app_id)) is not None:
             key = _first(self.claims.get(domain))
             has = key is not None and key.startswith(_DOMAIN_KEYS)
@@ -327,7 +354,8 @@ class Desired:
         exact = tuple(name.encode() for name in hostnames)
         served = None if label is None else label.encode()
         rules, tenant = self.rules(app_id), app.tenant or ""
-        return AppUpdate(app_id, served, exact, app.policy, rules, tenant)
+        secrets = self.secrets(app_id) if rules else ()
+        return AppUpdate(app_id, served, exact, app.policy, rules, tenant, secrets)
 
     def _unreadable(self, app_id: str) -> AppUpdate | None:
         """Return the update of an app whose record cannot be read, or None without a record.
@@ -419,6 +447,7 @@ class Draft:
         self._domains: set[str] = set()
         self._keys: set[str] = set()
         self._rollouts = base.rollouts
+        self._secrets: set[str] = set()
         self._written: dict[int, list[str]] = {}
         self.revision, self.lift = base.revision, base.lift
 
@@ -484,6 +513,8 @@ class Draft:
             rollouts=self._rollouts,
             summed=self._base.summed,
         )
+        if self._secrets:
+            self._apps.update(desired.using(self._secrets))
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
@@ -534,6 +565,8 @@ class Draft:
             elif isinstance(record, RolloutPiece):
                 piece = {(record.rollout_id, record.number)}
                 self._rollouts = self._rollouts - piece if after is None else self._rollouts | piece
+            elif isinstance(record, Secret):
+                self._secrets.add(key)
             elif isinstance(record, RulesHead):
                 self._apps.add(record.app_id)
             elif isinstance(record, RulesPart):
@@ -541,7 +574,7 @@ class Draft:
                 head = _record(self._records.get(rules_key(record.app_id)))
                 if isinstance(head, RulesHead) and record.name in head.parts:
                     self._apps.add(record.app_id)
-            elif record is not None:
+            elif isinstance(record, ZoneHead | ZonePart):
                 self._zones.add(record.origin)
         had, has = claims_of(before), claims_of(after)
         kept = frozenset(has)

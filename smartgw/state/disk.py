@@ -358,10 +358,11 @@ class BundleFolder(KeptFolder):
             file.flush()
             os.fsync(file.fileno())
 
-    def mark(self, seen: HighestSeen) -> None:
-        """Note what the files have, so that older ones are refused from now on."""
+    def mark(self, seen: HighestSeen, wall: float) -> None:
+        """Note what the files had at a Unix time, so that older ones are refused from now on."""
         text = f"{seen.generation} {seen.version or self._NO_VERSION}\n"
         self._replace(self._generation_file, text.encode())
+        os.utime(self.path / self._generation_file, (wall, wall))
         self.generation = seen.generation
 
     def _changes_of(self, bundle: bytes) -> str:

@@ -87,7 +87,9 @@ class PastWrite:
 
 
 class ChangeRefused(Exception):
-    """A change is not allowed now. The response is 409, with `reason` and the members `more`."""
+    """A change is not allowed now. The response has `status`, `reason` and the members `more`."""
+
+    status = 409
 
     def __init__(self, reason: str, message: str, more: Mapping[str, object] | None = None) -> None:
         super().__init__(message)
@@ -161,6 +163,10 @@ class DurableState(Protocol):
     @property
     def bus_time(self) -> float | None:
         """Unix seconds by the clock of the bus, None if that is unknown."""
+        ...
+
+    async def changed(self, seconds: float) -> None:
+        """Wait until `desired` is another one, at most so long."""
         ...
 
     async def look(self) -> None:

@@ -17,6 +17,8 @@ from smartgw.state.durable import Authorship, PastWrite
 
 HISTORY: Final = 32
 """Versions of a record that the bucket keeps, so that changes can be rolled back."""
+ROLLUP: Final = {"Nats-Rollup": "sub"}
+"""With this field, a write removes the earlier versions of its record."""
 MARKER_SECONDS: Final = 14 * 86_400
 """How long a deletion is remembered, where the bucket lets it be forgotten (NATS 2.11 and later);
 whoever was away for longer learns of it by reading the whole."""
@@ -348,7 +350,7 @@ def delete_headers(bucket: Bucket, *fields: Mapping[str, str], of_key: int) -> b
 
     It removes the earlier versions. Otherwise the last of them would return when it expires.
     """
-    expiry = {"Nats-TTL": f"{MARKER_SECONDS}s", "Nats-Rollup": "sub"} if bucket.forgets else {}
+    expiry = {"Nats-TTL": f"{MARKER_SECONDS}s", **ROLLUP} if bucket.forgets else {}
     return put_headers(DELETION, expiry, *fields, of_key=of_key)
 
 

@@ -103,10 +103,10 @@ def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: Publ
 def _read_bundle(data: bytes, changes: bytes, cluster: str, key: PublicKey) -> Decisions:
     bundle = read_bundle(data, (key,))
     # Not the gateway: its id may be the machine's name, which changes with a container.
-    bundle.check_scope(cluster, None)
+    bundle.head.check_scope(cluster, None)
     if bundle.head.scope.tenants != ALL_TENANTS:
         raise SnapshotRefused(FileFault.FOREIGN_SCOPE, "has only some tenants")
-    bundle.check_sums(Checksums().changed(bundle.values))
+    bundle.head.check_sums(Checksums().changed(bundle.values))
     kept: Decisions | None = None
     # A crash may have cut the last entry, which nobody was told of. `seen` shows a larger loss.
     with suppress(SnapshotRefused):
@@ -194,7 +194,7 @@ class LastDesired(BundleWriter[Decisions]):
         if len(desired.records) <= SMALL:
             self._kept = None
         self._add(desired, wall)
-        self._files.mark(HighestSeen(desired.generation))
+        self._files.mark(HighestSeen(desired.generation), wall)
 
     def _add(self, desired: Desired, wall: float) -> None:
         files, stamp = self._files, Stamp(self._scope.cluster, desired.generation, wall)
@@ -206,7 +206,7 @@ class LastDesired(BundleWriter[Decisions]):
             bundle = bundle_of(desired, self._scope, wall, identity)
             files.replace(bundle, _entry(desired, None, stamp, identity))
             if desired.generation < files.seen().generation:
-                files.mark(HighestSeen(desired.generation))  # the bucket is the one source
+                files.mark(HighestSeen(desired.generation), wall)  # the bucket is the one source
             self._room = max(len(bundle), _LEAST_ROOM)
         else:
             entry = _entry(desired, before, stamp, identity)

@@ -6,7 +6,7 @@ A record is strict JSON in canonical form, so that all gateways read it in the s
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 from itertools import pairwise
 from typing import Any, Final, cast
@@ -77,6 +77,17 @@ from smartgw.state.zone_records import (
     part_members,
     part_of,
 )
+from smartgw.tenants.records import (
+    GATEWAYS,
+    SECRETS,
+    TENANTS,
+    GatewayApart,
+    Secret,
+    Tenant,
+    read_gateway,
+    read_secret,
+    read_tenant,
+)
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.zone_storage import MOST_PLACES
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
@@ -126,6 +137,18 @@ class RecordKind(StrEnum):
     TOKENS = TOKENS
     KEYS = KEYS
     ROLLOUTS = ROLLOUTS
+    TENANTS = TENANTS
+    SECRETS = SECRETS
+    GATEWAYS = GATEWAYS
+
+
+_NOUNS: Final[Mapping[str, str]] = {
+    RecordKind.TOKENS: "enrolment token",
+    RecordKind.KEYS: "API key",
+    RecordKind.TENANTS: "tenant",
+    RecordKind.SECRETS: "secret",
+    RecordKind.GATEWAYS: "gateway",
+}
 
 
 class Unreadable(ValueError):
@@ -215,6 +238,9 @@ Record = (
     | RulesPart
     | ApiKey
     | RolloutPiece
+    | Tenant
+    | Secret
+    | GatewayApart
 )
 
 
@@ -299,6 +325,8 @@ def key_of(record: Record) -> str:
             return key_key(record.key_id)
         case RolloutPiece():
             return piece_key(record.rollout_id, record.number)
+        case Tenant() | Secret() | GatewayApart():
+            return record.key
 
 
 def kind_of(key: str) -> str:
@@ -358,10 +386,8 @@ def subject_of(key: str) -> str:
         return "the platform's plugins" if app_id == PLATFORM else f"rules of app {app_id}"
     if kind == RecordKind.ENROLMENTS and rest.count(".") == 1:
         return f"enrolment {rest}"
-    if kind == RecordKind.TOKENS:
-        return f"enrolment token {rest}"
-    if kind == RecordKind.KEYS:
-        return f"API key {rest}"
+    if kind in _NOUNS:
+        return f"{_NOUNS[kind]} {rest}"
     if (app_id := app_of_key(key)) is not None:
         return f"app {app_id}"
     if kind != RecordKind.DOMAINS:
@@ -422,6 +448,8 @@ def encode(record: Record) -> bytes:
             members = key_members(record)
         case RolloutPiece():
             members = piece_members(record)
+        case Tenant() | Secret() | GatewayApart():
+            members = asdict(record)
     return json.dumps({"v": version, **members}, ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -563,6 +591,9 @@ _READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
     RecordKind.TOKENS: token_of,
     RecordKind.KEYS: key_of_members,
     RecordKind.ROLLOUTS: piece_of,
+    RecordKind.TENANTS: read_tenant,
+    RecordKind.SECRETS: read_secret,
+    RecordKind.GATEWAYS: read_gateway,
 }
 FORMS: Final[Mapping[str, int]] = {
     **dict.fromkeys(_READERS, 1),

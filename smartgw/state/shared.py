@@ -1,14 +1,16 @@
 """The shared state of a gateway: its connection, its store and its health."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 from smartgw.bundles.bundle import ALL_TENANTS, BundleScope
 from smartgw.config.load import Settings
 from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw.routing.reserved import Reserved
 from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.disk import BundleWriter
 from smartgw.state.last_desired import Decisions, LastDesired
 from smartgw.state.store import Store
 from smartgw.state.view import OnChange
@@ -20,12 +22,137 @@ _log = logging.getLogger(__name__)
 MakeBus = Callable[[Callable[[bool], None]], Bus]
 
 
-class SharedState:
+class StateSource(Protocol):
+    """Where the state comes from: the bucket, or bundles. `Store` describes the members."""
+
+    @property
+    def desired(self) -> Desired: ...
+
+    @property
+    def loaded(self) -> bool: ...
+
+    @property
+    def live(self) -> bool: ...
+
+    @property
+    def fault(self) -> str: ...
+
+    @property
+    def age(self) -> float | None: ...
+
+    @property
+    def counters(self) -> Mapping[str, int]: ...
+
+    def faults(self) -> Iterator[PartFault]: ...
+
+
+class FollowedState(ABC):
+    """The state of a gateway, from any source. `kept` is its copy on disk."""
+
+    def __init__(self, source: StateSource, kept: BundleWriter[Any] | None) -> None:
+        self.source = source
+        self._kept = kept
+
+    @abstractmethod
+    async def load(self) -> Desired | None:
+        """Return the state from before the restart, if there is one. Never raises."""
+
+    async def start(self) -> None:
+        """Start to follow the source in the background."""
+        if self._kept is not None:
+            # Also that there is nothing: else a start without the source would wait for it.
+            self._kept.start(lambda: self.loaded)
+
+    async def stop(self) -> None:
+        """Stop everything. Further calls do nothing."""
+        await self.hand_over()
+
+    async def on_disk(self) -> None:
+        """Wait until the present state is in `state.dir`, if there is one. Raises OSError."""
+        if self._kept is not None:
+            await self._kept.on_disk()
+
+    @property
+    def loaded(self) -> bool:
+        """Whether the source was read since the start."""
+        return self.source.loaded
+
+    @property
+    def known(self) -> bool:
+        """Whether there is a state to serve with, from the source or from disk."""
+        return self.loaded or (self._kept is not None and self._kept.restored is not None)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
+        if self.known:
+            yield from self.source.faults()
+        if self._kept is not None and self._kept.fault:
+            yield PartFault(ProblemId.DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
+
+    def summary(self) -> dict[str, Any] | None:
+        """Return the digest for `/readyz`, which compares gateways. `age` is in seconds."""
+        return self._facts()
+
+    async def hand_over(self) -> None:
+        """Write pending changes to disk for the next generation."""
+        if self._kept is not None:
+            await self._kept.stop()
+
+    def missing(self) -> Sequence[str]:
+        """Return why there is no state, one reason in each line."""
+        if self.known:
+            return ()
+        kept = () if self._kept is None else (self._kept.missing(),)
+        return (f"state: {self.source.fault}", *kept)
+
+    def _facts(self) -> dict[str, Any]:
+        desired, age = self.source.desired, self.source.age
+        return {
+            "digest": desired.digest,
+            "revision": desired.revision,
+            "age": None if age is None else round(age, 1),
+        }
+
+    def status(self) -> dict[str, Any]:
+        """Return the section of the status."""
+        desired = self.source.desired
+        return {
+            **self._facts(),
+            "records": len(desired.records),
+            "skipped": desired.skipped,
+            "contested": desired.contested,
+            "fault": self.source.fault or None,
+            "kept": None if self._kept is None else self._kept.status(),
+            **self.source.counters,
+        }
+
+    def families(self) -> Iterable[Family]:
+        """Return the metrics."""
+        desired, counters, age = self.source.desired, self.source.counters, self.source.age
+        yield gauge("smartgw_state_records", "Records in force.", len(desired.records))
+        yield gauge(
+            "smartgw_state_skipped", "Records that this version cannot read.", desired.skipped
+        )
+        yield gauge(
+            "smartgw_state_revision", "Revision of the last write in force.", desired.revision
+        )
+        yield gauge(
+            "smartgw_state_followed", "1 while the bucket is followed.", int(self.source.live)
+        )
+        if age is not None:
+            yield gauge("smartgw_state_age_seconds", "Maximum age of the shared state.", age)
+        for name, text in _COUNTED.items():
+            yield counter(f"smartgw_state_{name}_total", text, counters[name])
+
+
+class SharedState(FollowedState):
     """Create it, call `load`, then `start`. `make_bus(on_state)` returns its own connection.
 
     `on_change` is as in `StateCache`. `on_loaded` is called after the first read of the bucket, or
     if the bus has no JetStream.
     """
+
+    _kept: LastDesired | None
 
     def __init__(
         self,
@@ -50,7 +177,7 @@ class SharedState:
         self._without = False
         self._untrusting = settings.trust.mode == "enrolment" and settings.trust.file is None
         self._restored: Decisions | None = None
-        self._kept: LastDesired | None = None
+        super().__init__(self.store, None)
         if settings.state.dir is not None:
             self._kept = LastDesired(
                 settings.state.dir,
@@ -60,7 +187,6 @@ class SharedState:
             )
 
     async def load(self) -> Desired | None:
-        """Apply the state from before the restart, if there is one. Never raises."""
         if self._kept is None:
             return None
         self._restored = await self._kept.restore()
@@ -70,29 +196,14 @@ class SharedState:
         return self._restored.desired
 
     async def start(self) -> None:
-        """Start to follow the bucket in the background."""
         self.store.start()
-        if self._kept is not None:
-            # Also that there is nothing: else a start without the bus would wait for it.
-            self._kept.start(lambda: self.loaded)
+        await super().start()
         await self._bus.start()
 
     async def stop(self) -> None:
-        """Stop everything. Further calls do nothing."""
-        if self._kept is not None:
-            await self._kept.stop()
+        await super().stop()
         await self.store.stop()
         await self._bus.stop()
-
-    async def hand_over(self) -> None:
-        """Write pending changes to disk for the next generation."""
-        if self._kept is not None:
-            await self._kept.stop()
-
-    async def on_disk(self) -> None:
-        """Raise OSError if the state cannot be kept in `state.dir`."""
-        if self._kept is not None and self._kept.fault:
-            raise OSError(self._kept.fault)
 
     def reload(self, settings: Settings) -> None:
         """Apply changed base domains and gateway hostnames to new claims."""
@@ -103,74 +214,15 @@ class SharedState:
         """Whether the bucket was read, or the bus has no JetStream."""
         return self.store.loaded or self._without
 
-    @property
-    def known(self) -> bool:
-        """Whether there is a state to serve with, from the bucket or from disk."""
-        return self.loaded or self._restored is not None
-
-    def missing(self) -> Sequence[str]:
-        """Return why there is no state, one reason in each line."""
-        if self.known:
-            return ()
-        kept = () if self._kept is None else (self._kept.missing(),)
-        return (f"state: {self.store.fault}", *kept)
-
     def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
-        if self._off:
-            if self._untrusting:
-                yield PartFault(ProblemId.STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
-            return
-        if self.known:
-            yield from self.store.faults()
-        if self._kept is not None and self._kept.fault:
-            yield PartFault(ProblemId.DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
+        if not self._off:
+            yield from super().faults()
+        elif self._untrusting:
+            yield PartFault(ProblemId.STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
 
     def summary(self) -> dict[str, Any] | None:
-        """Return the digest for `/readyz`, which compares gateways. `age` is in seconds.
-
-        Return None if the bus has no JetStream.
-        """
+        """Return None if the bus has no JetStream."""
         return None if self._off else self._facts()
-
-    def _facts(self) -> dict[str, Any]:
-        desired, age = self.store.desired, self.store.age
-        return {
-            "digest": desired.digest,
-            "revision": desired.revision,
-            "age": None if age is None else round(age, 1),
-        }
-
-    def status(self) -> dict[str, Any]:
-        """Return the section of the status."""
-        desired = self.store.desired
-        return {
-            **self._facts(),
-            "records": len(desired.records),
-            "skipped": desired.skipped,
-            "contested": desired.contested,
-            "fault": self.store.fault or None,
-            "kept": None if self._kept is None else self._kept.status(),
-            **self.store.counters,
-        }
-
-    def families(self) -> Iterable[Family]:
-        """Return the metrics."""
-        desired, counters, age = self.store.desired, self.store.counters, self.store.age
-        yield gauge("smartgw_state_records", "Records in force.", len(desired.records))
-        yield gauge(
-            "smartgw_state_skipped", "Records that this version cannot read.", desired.skipped
-        )
-        yield gauge(
-            "smartgw_state_revision", "Revision of the last write in force.", desired.revision
-        )
-        yield gauge(
-            "smartgw_state_followed", "1 while the bucket is followed.", int(self.store.live)
-        )
-        if age is not None:
-            yield gauge("smartgw_state_age_seconds", "Maximum age of the shared state.", age)
-        for name, text in _COUNTED.items():
-            yield counter(f"smartgw_state_{name}_total", text, counters[name])
 
     @property
     def _off(self) -> bool:

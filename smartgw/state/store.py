@@ -43,6 +43,7 @@ from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_
 from smartgw.state.view import TURN, OnChange, StateCache
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
+from smartgw_hosts.tasks import wait_at_most
 
 ANSWER_TIMEOUT: Final = 2.0
 """Seconds for the answer to one write."""
@@ -214,6 +215,10 @@ class Store:
             yield PartFault(ProblemId.STATE_UNREPLICATED, facts)
 
     # ---- writing ----
+
+    async def changed(self, seconds: float) -> None:
+        """See `durable.DurableState`."""
+        await wait_at_most(self._view.news, seconds)
 
     async def look(self) -> None:
         """See `durable.DurableState`."""
@@ -575,4 +580,5 @@ class Store:
 
 def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:
     by = None if kind_of(key) in _PARTS else authorship()
-    return jetstream.history_fields(0 if found is None else found.revision, by)
+    fields = jetstream.history_fields(0 if found is None else found.revision, by)
+    return fields | jetstream.ROLLUP if kind_of(key) == RecordKind.SECRETS else fields

@@ -11,6 +11,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
 from smartgw.config.load import Settings
+from smartgw.tenants.records import Secret
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 
@@ -44,7 +45,7 @@ class Vault:
 
     def open(self, record: str, sealed: str) -> bytes:
         """Decrypt a secret of this record. Raises Locked."""
-        key_id = sealed[:_ID_CHARACTERS]
+        key_id = sealed_by(sealed)
         box = self._boxes.get(key_id)
         if box is None:
             raise Locked(
@@ -55,6 +56,24 @@ class Vault:
             return box.decrypt(decode64(sealed[_ID_CHARACTERS:]), record.encode())
         except (CryptoError, ValueError):
             raise Locked("altered, or another record's") from None
+
+
+def sealed_by(sealed: str) -> str:
+    """Return the id of the key that has encrypted a secret."""
+    return sealed[:_ID_CHARACTERS]
+
+
+def reveal(vault: Vault | None, secrets: Iterable[Secret], name: str) -> str:
+    """Return the value of one of some secrets. Raises LookupError with the reason."""
+    secret = next((one for one in secrets if one.name == name), None)
+    if secret is None:
+        raise LookupError(f"there is no secret {name}")
+    if vault is None:
+        raise LookupError(f"secret {name} is sealed, and this gateway has no vault.key_file")
+    try:
+        return vault.open(secret.key, secret.sealed).decode()
+    except Locked as error:
+        raise LookupError(f"secret {name} is {error}") from None
 
 
 def make_vault(settings: Settings) -> Vault | None:

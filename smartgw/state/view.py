@@ -49,6 +49,7 @@ class StateCache:
         on_change: called on the event loop with each new `Desired` and its difference.
         on_loaded: called once, after the bucket was read.
         behind: returns whether more changes are about to arrive.
+        news: wakes those who wait for it at each new `Desired`.
         loaded: the bucket was read since the start.
         counters: the numbers of applied changes, and of entries that were missing.
     """
@@ -58,6 +59,7 @@ class StateCache:
     ) -> None:
         self.desired = Desired()
         self.loaded = False
+        self.news = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(("changes", "healed"), 0)
         self._on_change, self._on_loaded = on_change, on_loaded
         self._behind = behind
@@ -245,6 +247,8 @@ class StateCache:
         if self._revision < before.revision:
             lift = (before.generation // LIFT + 1) * LIFT
             self.desired = replace(self.desired, lift=max(lift, draft.lift))
+        self.news.set()
+        self.news.clear()
         self.counters["changes"] += bool(difference)
         # Whoever waits for a revision hears of one that changed nothing, too.
         if difference or self.desired.generation != before.generation:

@@ -203,7 +203,7 @@ class Credentials:
         self._identity = identity
         self.refused: Counter[Refusal] = Counter({reason: 0 for reason in Refusal})
         self._log = RateLimitedLogger(60.0, _log)
-        self._auth = auth
+        self.auth = auth
         self._sources: dict[str, IssuerKeys] = {}
         self._started = False
 
@@ -214,7 +214,7 @@ class Credentials:
 
     async def configure(self, auth: AuthConfig) -> None:
         """Change the issuers. Unchanged ones keep their keys."""
-        self._auth = auth
+        self.auth = auth
         if self._started:
             await asyncio.gather(*(source.stop() for source in self._follow()))
 
@@ -295,10 +295,10 @@ class Credentials:
                 self._sources[each.issuer].keys,
                 may=frozenset(map(Right, each.may)),
             )
-            for each in self._auth.issuer
+            for each in self.auth.issuer
             if each.issuer in self._sources
         }
-        verdict = judge(token, issuers, now=time.time(), skew=self._auth.skew)
+        verdict = judge(token, issuers, now=time.time(), skew=self.auth.skew)
         if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
             return Refusal.ROLE_NOT_GRANTED  # it may call apps only
         return verdict
@@ -324,7 +324,7 @@ class Credentials:
     def _follow(self) -> list[IssuerKeys]:
         """Start and stop the readers for the present issuers. Return those that were removed."""
         before, self._sources = self._sources, {}
-        for each in self._auth.issuer:
+        for each in self.auth.issuer:
             source = before.pop(each.issuer, None)
             if source is None or source.source != (each.jwks_file, each.jwks_url):
                 if source is not None:

@@ -16,10 +16,20 @@ from smartgw.api.changes.document import (
     pointer_to,
     read_document,
 )
+from smartgw.api.changes.rights import authorise, sees_past
 from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.api.gateway import GatewayView
-from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec, validated
+from smartgw.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+    validated,
+)
 from smartgw.api.records import name_taken, newer_version, no_state, not_stored
 from smartgw.api.rules import advice_for, read_body
 from smartgw.changes.history import Content, PastRecord, past_change
@@ -27,6 +37,7 @@ from smartgw.executor import BackgroundExecutor
 from smartgw.problems.events import named
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import (
+    ChangeRefused,
     Committed,
     Conflict,
     DurableState,
@@ -56,6 +67,7 @@ APPLY = Operation(
     (_STORED, _REFUSED, _AWAY),
     takes=("application/json", "application/toml"),
     most=MAX_BYTES,
+    about=About.TENANTS,
 )
 ROLL_BACK = Operation(
     "roll_back",
@@ -68,6 +80,7 @@ ROLL_BACK = Operation(
     Access.SERVICE,
     (_STORED, ResponseSpec(404, "No such change is kept.", models.Error), _REFUSED, _AWAY),
     body=RollbackWrite,
+    about=About.TENANTS,
 )
 
 
@@ -92,7 +105,11 @@ class ApplyApi:
             past = await past_change(self._durable(), body.generation)
         except StateUnavailable as error:
             raise not_stored(error) from None
-        if past is None:
+        except ChangeRefused:
+            if call.sees(None):
+                raise
+            past = None  # nobody can tell whose it was
+        if past is None or not sees_past(call, past, self._durable().desired):
             message = f"no change with the generation {body.generation} is kept"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
         document = ChangeDocument({one.key: one.before for one in past})
@@ -121,6 +138,7 @@ class ApplyApi:
             await self._deletions.prepare(durable.desired)
 
         def plan(desired: Desired) -> StateChange:
+            authorise(call, document, desired)
             check(desired)
             change = document.plan(desired)
             self._deletions.check(desired, change)

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from smartgw.api.forms.base import Model
 from smartgw.api.gateway import GatewayView
-from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.problems.report import GatewayReport
 from smartgw.telemetry.metrics import Family, by_label
 
@@ -27,6 +27,7 @@ class ReportingGateway(Model):
 
     gateway: str = Field(examples=["gw-1"])
     cluster: str = Field(examples=["eu-1"])
+    tenants: list[str] = Field(examples=[[]], description="Those of a gateway apart.")
     release: str = Field(examples=["1.0.0"], description="The version of its software.")
     mode: str = Field(examples=["live"], description="`starting`, `live` or `last_good`.")
     status: Literal["acked", "pending", "refusing", "silent"] = Field(examples=["acked"])
@@ -52,10 +53,12 @@ GATEWAYS = Operation(
     "GET",
     "/api/v3/gateways",
     "What each gateway has in force",
-    "By the reports of all gateways that share the state, and what they refuse.",
+    "By the reports of all gateways that share the state, and what they refuse. A tenant sees its "
+    "own gateways apart.",
     "changes",
     Access.SERVICE,
     (ResponseSpec(200, "The gateways.", ReportingGateways),),
+    about=About.TENANTS,
 )
 
 
@@ -77,7 +80,9 @@ class GatewaysApi:
             yield by_label(f"smartgw_gateway_{member}", text, "reporter", values, "gauge")
 
     async def _list(self, call: Call) -> Reply:
-        return Reply({"generation": self._position()[0], "gateways": self._rows()})
+        call.need()
+        rows = [row for row in self._rows() if all(map(call.sees, row["tenants"] or (None,)))]
+        return Reply({"generation": self._position()[0], "gateways": rows})
 
     def _position(self) -> tuple[int, int]:
         durable = self._gateway.durable
@@ -103,6 +108,7 @@ class GatewaysApi:
         return {
             "gateway": report.gateway,
             "cluster": report.cluster,
+            "tenants": list(report.tenants),
             "release": report.version,
             "mode": report.mode,
             "status": status,

@@ -200,6 +200,8 @@ class RolloutsApi:
     def _find(self, call: Call) -> Rollout:
         rollout_id = call.path["rollout_id"]
         rollout = rollout_in(self._parts()[0].desired, rollout_id)
+        if rollout is not None and rollout.tenants is None:
+            call.allow(None)
         if rollout is None or not _sees(call, rollout):
             raise unknown("rollout", rollout_id)
         call.need()

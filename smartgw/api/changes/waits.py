@@ -13,9 +13,9 @@ from smartgw.api.audit import Audit
 from smartgw.api.forms.changes import MAX_WAIT
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import Bound, Call, Reply
+from smartgw.bundles.bundle import GENERATION_FIELD
 from smartgw.state.durable import AUTHORSHIP, Authorship
 
-GENERATION_FIELD: Final = "Smartgw-Generation"
 _MOST_FOLLOWED: Final = 256
 """Changes whose end is awaited for the audit log at one time. Others are told as they stand."""
 
@@ -52,6 +52,10 @@ class Waits:
             if not seconds:
                 return reply
             answers = await self._gateway.watch.answers(generation, seconds, by.standing)
+            if not call.sees(None):
+                reports = self._gateway.watch.sharing()
+                others = {one.name for one, _ in reports if not all(map(call.sees, one.tenants))}
+                answers = answers.for_tenant(others)
             return _with(reply, {"generation": generation, **answers.members()})
 
         return operation, write

@@ -5,6 +5,7 @@ from smartgw.state.desired import Desired
 from smartgw.state.domain_records import DomainClaim
 from smartgw.state.records import App, Record
 from smartgw.state.rule_records import RulesHead, RulesPart
+from smartgw.tenants.records import GatewayApart, Secret, Tenant
 
 
 def tenants_of(desired: Desired, record: Record) -> tuple[str, ...]:
@@ -12,8 +13,10 @@ def tenants_of(desired: Desired, record: Record) -> tuple[str, ...]:
     match record:
         case App():
             return (record.belongs_to,)
-        case ApiKey():
-            return (record.tenant,)
+        case ApiKey() | Tenant() | Secret():
+            return () if record.tenant is None else (record.tenant,)
+        case GatewayApart():
+            return record.tenants
         case RulesHead() | RulesPart() | DomainClaim():
             tenant = desired.tenant_of(record.app_id)
             return () if tenant is None else (tenant,)

@@ -34,6 +34,9 @@ class MemoryStore:
     def lift(self, lift: int) -> None:
         raise NotImplementedError
 
+    async def changed(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
     async def look(self) -> None:
         if self.away:
             raise StateUnavailable("the bus is away")

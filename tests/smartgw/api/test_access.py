@@ -15,6 +15,7 @@ from tests.smartgw.api.fakes import FakeGateway, FakeHost, api_of
 from tests.smartgw.api.stores import MemoryStore
 
 PARAMETERS = {
+    **{"tenant": "acme", "secret": "stripe", "gateway": "edge-1"},
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
     **{"hostname": "shop.example.com", "request_id": "r1", "key_id": "4f1c9ab2d7e0"},

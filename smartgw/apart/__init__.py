@@ -1,0 +1,1 @@
+"""Gateways apart, which get their part of the state as bundles."""

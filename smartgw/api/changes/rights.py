@@ -1,0 +1,53 @@
+"""Keeps the changes of a tenant's service to its own records (contract 16.16)."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from smartgw.api.changes.document import ChangeDocument
+from smartgw.api.operations import Call
+from smartgw.api.rights import check_deployments, tenant_named, unknown
+from smartgw.changes.history import PastRecord
+from smartgw.state.desired import Desired
+from smartgw.state.records import App, app_key, app_of_key
+from smartgw.state.rule_records import ruled_app
+
+
+def authorise(call: Call, document: ChangeDocument, desired: Desired) -> None:
+    """Raise ApiError unless a caller may make a change. Apps without a tenant become its own."""
+    rights = call.service.rights
+    if rights.tenants is None:
+        return
+    apps = {
+        key: replace(app, tenant=tenant_named(rights, app.tenant))
+        for key, app in document.wanted.items()
+        if isinstance(app, App)
+    }
+    document.wanted.update(apps)
+    for key, content in [*document.wanted.items()]:
+        if not (app_id := _app_of(key)):
+            call.allow(None)
+        elif not call.sees(desired.tenant_of(app_id)):
+            own = app_key(app_id)
+            is_new = own not in desired.records and (own in apps or own in document.invalid)
+            if content is None and not is_new:
+                del document.wanted[key]  # to delete what is missing is no fault
+            elif not is_new:
+                raise unknown("app", app_id)
+    call.need()
+    after = desired.after(apps)[0]
+    for app in apps.values():
+        check_deployments(rights, desired, after, app)
+
+
+def sees_past(call: Call, past: Iterable[PastRecord], desired: Desired) -> bool:
+    """Return whether all records of a past change were the caller's, and still are."""
+    tenants: dict[str, set[str | None]] = {}
+    for one in past:
+        apps = (one.before, one.after, desired.app(_app_of(one.key)))
+        found = (app.belongs_to for app in apps if isinstance(app, App))
+        tenants.setdefault(_app_of(one.key), set()).update(found)
+    return all(call.sees(tenant) for some in tenants.values() for tenant in some or (None,))
+
+
+def _app_of(key: str) -> str:
+    return app_of_key(key) or ruled_app(key) or ""

@@ -1,0 +1,1 @@
+"""The API for tenants, their secrets and their gateways."""

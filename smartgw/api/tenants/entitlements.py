@@ -1,0 +1,144 @@
+"""The API's operations on the records of tenants (contract 16.16)."""
+
+from dataclasses import asdict
+from functools import partial
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from smartgw.api.answers import parameter
+from smartgw.api.audit import Audit
+from smartgw.api.forms.base import Model, Page, StoredObject, StoredPage, judged
+from smartgw.api.models import Error
+from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.records import DurableSource, Records, etag_of, updated_at
+from smartgw.plugins.catalogue import PLUGINS
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.records import RecordKind
+from smartgw.tenants.records import BOUNDS, Tenant, tenant_key
+from smartgw_hosts.protocol.ids import check_id
+
+AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
+REFUSED: Final = ResponseSpec(
+    409, "It does not fit the state, or others changed it at once.", Error
+)
+_PATH: Final = "/api/v3/tenants/{tenant}"
+
+
+def _check_plugin(name: str) -> None:
+    if name not in PLUGINS:
+        raise ValueError(f"must be one of {', '.join(PLUGINS)}")
+
+
+_Bound = Annotated[int, Field(ge=0, le=BOUNDS[-1])]
+
+
+class TenantWrite(Model):
+    """What a tenant may have. null is no bound."""
+
+    apps: _Bound | None = Field(default=None, examples=[10], description="Its apps.")
+    routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
+    plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
+        default=None, examples=[["headers", "limit"]], description="Plugins that its rules may use."
+    )
+
+
+class TenantResource(TenantWrite, StoredObject):
+    """The record of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+
+
+class TenantList(StoredPage):
+    """A page of tenants."""
+
+    tenants: list[TenantResource]
+
+
+LIST_TENANTS = Operation(
+    "list_tenants",
+    "GET",
+    "/api/v3/tenants",
+    "Tenants that have a record",
+    "Any other tenant has no bounds.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of tenants.", TenantList), AWAY),
+    query=Page,
+    about=About.TENANTS,
+)
+READ_TENANT = Operation(
+    "read_tenant",
+    "GET",
+    _PATH,
+    "What a tenant may have",
+    "As it is in force at this gateway.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "The tenant.", TenantResource), AWAY),
+    versioned=True,
+    about=About.TENANTS,
+)
+PUT_TENANT = Operation(
+    "put_tenant",
+    "PUT",
+    _PATH,
+    "Bound the apps, routes and plugins of a tenant",
+    "A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.",
+    "tenants",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
+        ResponseSpec(201, "Created.", TenantResource),
+        REFUSED,
+        AWAY,
+    ),
+    body=TenantWrite,
+    versioned=True,
+)
+DELETE_TENANT = Operation(
+    "delete_tenant",
+    "DELETE",
+    _PATH,
+    "Delete the record of a tenant",
+    "409 `in_use` while it has apps.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is deleted."), REFUSED, AWAY),
+    versioned=True,
+)
+
+
+class TenantsApi:
+    """The operations are in `bounds`. `durable` returns the store, or None without one."""
+
+    def __init__(self, durable: DurableSource, audit: Audit) -> None:
+        self._records = Records(durable, audit, RecordKind.TENANTS, "tenant", _json)
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_TENANTS, partial(self._records.page, members="tenants")),
+            (READ_TENANT, self._read),
+            (PUT_TENANT, self._put),
+            (DELETE_TENANT, self._delete),
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        name = _name(call)
+        return self._records.read(call, tenant_key(name), name)
+
+    async def _put(self, call: Call) -> Reply:
+        wanted: TenantWrite = call.body
+        plugins = None if wanted.plugins is None else tuple(sorted({*wanted.plugins}))
+        tenant = Tenant(_name(call), wanted.apps, wanted.routes, plugins)
+        return await self._records.put(call, tenant, {"tenant": tenant.tenant})
+
+    async def _delete(self, call: Call) -> Reply:
+        name = _name(call)
+        return await self._records.delete(call, tenant_key(name), {"tenant": name})
+
+
+def _name(call: Call) -> str:
+    return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
+
+
+def _json(_: Desired, stored: Stored) -> dict[str, Any]:
+    return {**asdict(stored.record), "etag": etag_of(stored), "updated_at": updated_at(stored)}

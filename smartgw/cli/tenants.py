@@ -1,0 +1,80 @@
+"""`smartgw tenants`: bounds the apps, routes and plugins of tenants (contract 16.16)."""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+from smartgw.cli.endpoint import GATEWAY, WHERE, action, ask_any, done, endpoints, listed, outdated
+from smartgw.cli.layout import listing, tell
+from smartgw.cli.parser import argument, between
+
+HELP = "bound the apps, routes and plugins of tenants"
+EXAMPLES = f"""\
+An app names its tenant: smartgw apps set shop --tenant acme. A tenant without a record has no
+bounds. Lower bounds apply to what is written next.
+
+{WHERE}
+examples:
+  smartgw tenants set acme --apps 10 --routes 50 --plugins headers,limit
+  smartgw tenants set acme --apps any
+  smartgw tenants
+"""
+ARGUMENTS = GATEWAY
+_PATH: Final = "/api/v3/tenants"
+_MEMBERS: Final = ("apps", "routes", "plugins")
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.action == "list":
+        found = listed(gateways, _PATH, "tenants")
+        tell(found, [*outdated(found), *_table(found["tenants"])], as_json=args.json)
+        return 0
+    path = f"{_PATH}/{quote(args.tenant, safe='')}"
+    if args.action == "remove":
+        done(ask_any(gateways, "DELETE", path)[1], (204,))
+        tell({"removed": args.tenant}, [f"tenant {args.tenant} is removed"], as_json=args.json)
+        return 0
+    where, read = ask_any(gateways, "GET", path)
+    before = {} if read.status == 404 else done(read)
+    wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
+    condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
+    found = done(ask_any([where], "PUT", path, wanted, condition)[1], (200, 201))
+    tell(found, _table([found]), as_json=args.json)
+    return 0
+
+
+def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    rows = [(one["tenant"], *(_shown(one[name]) for name in _MEMBERS)) for one in tenants]
+    nothing = "no tenant has bounds; smartgw tenants set TENANT --apps 10"
+    return listing(("TENANT", "APPS", "ROUTES", "PLUGINS"), rows, nothing)
+
+
+def _shown(bound: int | list[str] | None) -> str:
+    if isinstance(bound, list):
+        return ", ".join(bound) or "none"
+    return "any" if bound is None else str(bound)
+
+
+def _number(text: str) -> int | None:
+    return None if text == "any" else between(0, 1_000_000)(text)
+
+
+def _names(text: str) -> list[str] | None:
+    return {"any": None, "none": []}.get(text, text.replace(",", " ").split())
+
+
+_TENANT = argument("tenant", metavar="TENANT", help="the tenant's id")
+_KEPT: Final = {"default": argparse.SUPPRESS}
+ACTIONS = {
+    "list": action("the tenants that have bounds"),
+    "set": action(
+        "change the bounds that are named",
+        _TENANT,
+        argument("--apps", metavar="N", type=_number, help="how many apps, or any", **_KEPT),
+        argument("--routes", metavar="N", type=_number, help="routes of each app, or any", **_KEPT),
+        argument("--plugins", metavar="A,B", type=_names, help="which, or any, or none", **_KEPT),
+    ),
+    "remove": action("delete the record of a tenant that has no apps", _TENANT),
+}

@@ -1,0 +1,1 @@
+"""Tenants, their secrets and their gateways, as records."""

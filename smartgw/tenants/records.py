@@ -1,0 +1,169 @@
+"""The stored forms of tenants, secrets and gateways apart (contract 16.9, 16.16, 16.17)."""
+
+import hmac
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
+from hashlib import sha256
+from typing import Any, Final
+
+from smartgw.tenants.secret_names import check_secret_name
+from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.strict_json import check_members
+
+TENANTS: Final = "tenants"
+SECRETS: Final = "secrets"
+GATEWAYS: Final = "gateways"
+MAX_TENANTS: Final = 100
+"""Of one gateway apart."""
+BOUNDS: Final = range(1_000_001)
+ROTATION_SECONDS: Final = 86_400
+DIGEST_PATTERN: Final = "[0-9a-f]{64}"
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    """What a tenant may have. None is no bound, and so is a missing record.
+
+    Attributes:
+        apps: the number of its apps.
+        routes: the number of routes of each app.
+        plugins: the sorted names of the plugins that its rules may use.
+    """
+
+    tenant: str
+    apps: int | None = None
+    routes: int | None = None
+    plugins: tuple[str, ...] | None = None
+
+    @property
+    def key(self) -> str:
+        return tenant_key(self.tenant)
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A value that the vault has sealed. `tenant` is None for the plugins of all apps."""
+
+    tenant: str | None
+    name: str
+    sealed: str
+
+    @property
+    def key(self) -> str:
+        return secret_key(self.tenant, self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayApart:
+    """The registration of a gateway that gets bundles.
+
+    Attributes:
+        tenants: whose records it gets, sorted.
+        digest: SHA-256 of its token, in hex.
+        before, until: that of the token before, and when it ends at the latest, in Unix seconds.
+        cert_sha256: that of the client certificate which it must show, or None.
+    """
+
+    gateway: str
+    tenants: tuple[str, ...]
+    digest: str
+    before: str | None = None
+    until: int = 0
+    cert_sha256: str | None = None
+
+    @property
+    def key(self) -> str:
+        return gateway_key(self.gateway)
+
+    def accepts(self, digest: str, certificate: str | None, now: float) -> bool:
+        """Return whether a caller with these digests of token and certificate is this gateway."""
+        is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
+        has_token = is_old or hmac.compare_digest(digest, self.digest)
+        return has_token and self.cert_sha256 in (None, certificate)
+
+    def rotated(self, digest: str, now: float) -> "GatewayApart":
+        """Return it with a new token. If the last new one was never used, only that one ends."""
+        if now < self.until:
+            return replace(self, digest=digest)
+        return replace(self, digest=digest, before=self.digest, until=int(now) + ROTATION_SECONDS)
+
+
+def token_digest(token: str) -> str:
+    """Return what is stored of a gateway's token."""
+    return sha256(token.encode(errors="replace")).hexdigest()
+
+
+def tenant_key(tenant: str) -> str:
+    """Return the key of a tenant's record."""
+    return f"{TENANTS}.{tenant}"
+
+
+def secret_key(tenant: str | None, name: str) -> str:
+    """Return the key of a secret. No id of a tenant is `_`."""
+    return f"{SECRETS}.{tenant or '_'}.{name}"
+
+
+def gateway_key(gateway: str) -> str:
+    """Return the key of a gateway apart."""
+    return f"{GATEWAYS}.{gateway}"
+
+
+def read_tenant(members: Mapping[str, Any]) -> Tenant:
+    """Parse the stored members of a tenant. Raises ValueError."""
+    _check_members(members, Tenant)
+    apps, routes = (
+        None if members[name] is None else _number(members, name, BOUNDS)
+        for name in ("apps", "routes")
+    )
+    plugins = None if members["plugins"] is None else _ids(members, "plugins")
+    return Tenant(check_id("tenant", members["tenant"]), apps, routes, plugins)
+
+
+def read_secret(members: Mapping[str, Any]) -> Secret:
+    """Parse the stored members of a secret. Raises ValueError."""
+    _check_members(members, Secret)
+    tenant = None if members["tenant"] is None else check_id("tenant", members["tenant"])
+    return Secret(tenant, check_secret_name(members["name"]), _text(members, "sealed", r"[\w-]+"))
+
+
+def read_gateway(members: Mapping[str, Any]) -> GatewayApart:
+    """Parse the stored members of a gateway apart. Raises ValueError."""
+    _check_members(members, GatewayApart)
+    before, certificate = (
+        None if members[name] is None else _text(members, name, DIGEST_PATTERN)
+        for name in ("before", "cert_sha256")
+    )
+    return GatewayApart(
+        check_id("gateway id", members["gateway"]),
+        _ids(members, "tenants"),
+        _text(members, "digest", DIGEST_PATTERN),
+        before,
+        _number(members, "until", range(1 << 37)),
+        certificate,
+    )
+
+
+def _check_members(members: Mapping[str, Any], kind: type[Tenant | Secret | GatewayApart]) -> None:
+    check_members(members, frozenset(("v", *(field.name for field in fields(kind)))))
+
+
+def _number(members: Mapping[str, Any], name: str, allowed: range) -> int:
+    number = members[name]
+    if type(number) is not int or number not in allowed:
+        raise ValueError(f"{name}: must be 0 to {allowed[-1]}")
+    return number
+
+
+def _text(members: Mapping[str, Any], name: str, pattern: str) -> str:
+    text = members[name]
+    if not isinstance(text, str) or not re.fullmatch(pattern, text, re.ASCII):
+        raise ValueError(f"{name}: must be {pattern}")
+    return text
+
+
+def _ids(members: Mapping[str, Any], name: str) -> tuple[str, ...]:
+    ids = members[name]
+    if not isinstance(ids, list) or len(ids) > MAX_TENANTS:
+        raise ValueError(f"{name}: must be a list of at most {MAX_TENANTS}")
+    return tuple(check_id(name, one) for one in ids)

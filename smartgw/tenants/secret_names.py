@@ -1,0 +1,35 @@
+"""Finds the names of secrets in the settings of plugins (contract 16.17).
+
+A name is the last word of a text: `secret:stripe`, or `Bearer secret:stripe`.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+NAME_PATTERN: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
+_IN_TEXT: Final = re.compile(rf"(?<![^ ])secret:({NAME_PATTERN})\Z")
+_IN_JSON: Final = re.compile(rf'(?<!\\")(?<=[" ])secret:({NAME_PATTERN})"(?!:)'.encode())
+
+Reveal = Callable[[str], str]
+"""Returns the value of a secret by its name. Raises LookupError with the reason."""
+
+
+def check_secret_name(name: object) -> str:
+    """Return the name of a secret. Raises ValueError."""
+    if not isinstance(name, str) or not re.fullmatch(NAME_PATTERN, name):
+        raise ValueError("the name of a secret must be 1 to 63 letters, digits, - and _")
+    return name
+
+
+def secret_in(text: str) -> tuple[str, str | None]:
+    """Return what stands before the secret in a text, and its name. That is None without one."""
+    found = _IN_TEXT.search(text)
+    return (text, None) if found is None else (text[: found.start()], found[1])
+
+
+def secrets_in(document: bytes | None) -> list[str]:
+    """Return the name of each secret in the texts of compact JSON, as often as it stands there."""
+    if not document or b"secret:" not in document:
+        return []
+    return [name.decode() for name in _IN_JSON.findall(document)]
