@@ -49,7 +49,7 @@ def _certificate(request: web.Request, terminators: Terminators) -> str | None:
     `Client-Cert` has it as in RFC 9440, or in escaped PEM, which is all that nginx can send.
     """
     try:
-        (field,) = request.headers.getall("Client-Cert", ())
+        (field,) = request.headers.getall("Client-Cert", [])
         if not any(ip_address(request.remote or "") in network for network in terminators):
             return None
         der = base64.b64decode(_AROUND_BASE64.sub("", unquote(field)), validate=True)
