@@ -1,9 +1,12 @@
 """The order of an app's matches, and their index by path (contract 15.5)."""
 
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from smartgw.rules.document import Route, RouteMatch
 from smartgw.rules.paths import VARIABLE, Segments, folded
+
+_ENDLESS: Final = 1 << 60
 
 
 class Row:
@@ -67,10 +70,13 @@ class RouteIndex:
             ends = branch.wholes if path.whole else branch.prefixes
             ends.setdefault(row.host, []).append(row)
 
-    def ends(self, path: Segments) -> tuple[list[dict[bytes, list[Row]]], int]:
+    def ends(
+        self, path: Segments, most: int = _ENDLESS
+    ) -> tuple[list[dict[bytes, list[Row]]], int]:
         """Return the rows whose paths fit, in lists that are sorted each, and the steps it took.
 
         `path` may be that of a pattern: then they fit whatever it fits, if it is a whole path.
+        After more than `most` steps it stops, and the rows are incomplete.
         """
         found: list[dict[bytes, list[Row]]] = []
         branches, steps = [self._root], 0
@@ -79,6 +85,8 @@ class RouteIndex:
             following: list[_Branch] = []
             for branch in branches:
                 steps += 1 + len(branch.variables)
+                if steps > most:
+                    return found, steps
                 if branch.prefixes:
                     found.append(branch.prefixes)
                 child = branch.literals.get(segment)

@@ -33,6 +33,8 @@ _Ends = dict[bytes, list[Row]]
 MAX_LOOKS: Final = 50_000
 """Segments and matches that a request is compared with, and values that it has for a text with
 `*`. Usual are some ten; more would keep other requests waiting."""
+FREE_LOOKS: Final = 1_500
+"""Enough to try 1,000 routes of one path. Requests that need more are limited by costly.py."""
 _LOOK_BYTES: Final = 256
 """Bytes of values whose search takes as long as one look."""
 
@@ -88,13 +90,14 @@ class _Asked:
         query: bytes,
         lines: Sequence[bytes],
         names: frozenset[bytes],
+        looks: int,
     ) -> None:
         """`names`: those of the headers that matches ask for."""
         self.method = method
         self.hosts = hosts
         self.sni = sni
         self.allow: set[bytes] = set()
-        self.looks = MAX_LOOKS
+        self.looks = looks
         self._text = query
         self._lines = lines
         self._names = names
@@ -110,7 +113,7 @@ class _Asked:
 
     def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
         """Return the rows whose paths fit. With variables, thousands of patterns may."""
-        found, steps = index.ends(path)
+        found, steps = index.ends(path, self.looks)
         self.spend(steps + len(found) * len(self.hosts))
         return found
 
@@ -228,7 +231,13 @@ class RouteTable:
         self._always_odd = cased or self._slashed
 
     def find(
-        self, method: bytes, hostname: bytes, sni: bytes, target: bytes, lines: Sequence[bytes]
+        self,
+        method: bytes,
+        hostname: bytes,
+        sni: bytes,
+        target: bytes,
+        lines: Sequence[bytes],
+        looks: int = MAX_LOOKS,
     ) -> FoundRoute | Missing:
         """Return the route of a request, or why it has none.
 
@@ -237,19 +246,26 @@ class RouteTable:
             sni: the name that the TLS connection is for, in lower case. Empty without one.
             target: the target of the request, with its query.
             lines: its field lines.
+            looks: if it needs more, the reason is HEAD_TOO_LARGE.
         """
         try:
-            return self._find(method, hostname, sni, target, lines)
+            return self._find(method, hostname, sni, target, lines, looks)
         except _TooManyLooksError:
             return Missing(Reason.HEAD_TOO_LARGE)
 
     def _find(
-        self, method: bytes, hostname: bytes, sni: bytes, target: bytes, lines: Sequence[bytes]
+        self,
+        method: bytes,
+        hostname: bytes,
+        sni: bytes,
+        target: bytes,
+        lines: Sequence[bytes],
+        looks: int,
     ) -> FoundRoute | Missing:
         path, _, query = target.partition(b"?")
         segments = segments_of(path)
         hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
-        asked = _Asked(method, hosts, sni, query, lines, self._names)
+        asked = _Asked(method, hosts, sni, query, lines, self._names, looks)
         ways: list[Segments] | None = None
         odd = _ODD.search(path) is not None
         if not self.rules.literal_paths:

@@ -23,6 +23,7 @@ from smartgw.cli.demo_faults import FAULTS, BrokenDemo
 from smartgw.cli.endpoint import ApiEndpoint, ask, done
 from tests.demos import Demo
 from tests.drills.other_faults import OTHERS, OTHERS_KNOWN_AFTER
+from tests.programs import SMARTGW, Program
 
 LEAST: Final = 3.0
 """Seconds after which a problem is listed, once the gateway can know it (17.4)."""
@@ -89,7 +90,7 @@ def caused(fault: str, demo: Demo) -> Iterator[None]:
         causing.wait(PATIENCE)
 
 
-def prove(fault: str, demo: Demo) -> bool:
+def prove(fault: str, demo: Demo, *, show: bool) -> bool:
     """Cause a fault, watch what is told, and repair it. Return whether all was right."""
     seen: dict[str, str] = {}
     expected = KNOWN_AFTER | OTHERS_KNOWN_AFTER
@@ -107,6 +108,8 @@ def prove(fault: str, demo: Demo) -> bool:
         while time.monotonic() < until_all:
             told()
             time.sleep(0.2)
+        if show:
+            print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(PATIENCE)[0])
     # A gateway that starts again knows nothing yet, and nobody can know of it.
     until(lambda: len(listed(demo.facts(), fault)) == len(demo.facts()["clusters"]))
     gone = until(lambda: not any(listed(demo.facts(), fault)))
@@ -131,15 +134,16 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser("on_call", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("faults", nargs="*", metavar="ID", help=", ".join((*FAULTS, *OTHERS)))
     parser.add_argument("--others", type=int, metavar="N", help="so many of 17.7, drawn anew")
+    parser.add_argument("--show", action="store_true", help="print the status during each")
     args = parser.parse_args(argv)
     drawn = random.sample([*OTHERS], args.others or 0)
     faults = args.faults or drawn or list(FAULTS)
     with (
         tempfile.TemporaryDirectory(prefix="smartgw-on-call-") as folder,
-        Demo(Path(folder), "--port", "0") as demo,
+        Demo(Path(folder, ".demo"), "--port", "0") as demo,
     ):
         demo.ready()
-        good = [prove(fault, demo) for fault in faults]
+        good = [prove(fault, demo, show=args.show) for fault in faults]
         demo.process.send_signal(signal.SIGINT)
         demo.process.wait(PATIENCE)
     print(json.dumps({"faults": len(good), "right": sum(good)}))

@@ -34,6 +34,16 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
         "a.test",
         "/v1/srv/internal",
     ),
+    # A route that wanted a header hid the more special one from requests without that header.
+    "Kong 14839": (
+        [
+            {"match": [{"path": "/api/v1/login"}]},
+            {"match": [{"prefix": "/api", "headers": {"X-API-Key": "*"}}]},
+            {"match": [{"prefix": "/api"}]},
+        ],
+        "a.test",
+        "/api/v1/login",
+    ),
     # With variables, the route that was written first won, and not the longest one.
     "APISIX 9366": (
         [
