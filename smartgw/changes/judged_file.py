@@ -58,7 +58,8 @@ class JudgedFile:
         data = _FORM.seal(json.dumps([*map(_members, changes)]).encode(), self._identity)
         try:
             os.pwrite(self._descriptor, data, 0)
-            os.ftruncate(self._descriptor, len(data))
+            if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
+                os.ftruncate(self._descriptor, len(data))
             self._written = changes
         except OSError as error:
             self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
