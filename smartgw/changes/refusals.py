@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from smartgw.changes.facts import is_fact, with_facts
+from smartgw.changes.facts import is_fact, with_facts, with_later_facts, with_narrower_facts
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.durable import MAX_CHANGE
-from smartgw.state.records import Record, RecordKind, app_key, kind_of, subject_of
+from smartgw.state.records import App, Record, RecordKind, app_key, kind_of, subject_of
 from smartgw.state.rule_records import RulesHead, ruled_app, rules_key, rules_part_key
 
 TRIAL_SECONDS: Final = 60.0
@@ -160,7 +160,7 @@ class Refusals:
         return 0 if stored is None else stored.revision + self.wanted.lift
 
     def _changes(self, before: Desired, difference: StateDifference) -> Iterator[JudgedChange]:
-        """Yield the changes that write more than facts."""
+        """Yield the changes that write more than facts. The others pass."""
         wanted = self.wanted
         for revision, written in difference.written.items():
             generation = revision + wanted.lift if revision else wanted.generation
@@ -171,13 +171,30 @@ class Refusals:
                 for key in written
                 if not is_fact(key)
                 and kind_of(key) != RecordKind.RULE_PARTS
-                and with_facts(before.record(key), wanted.record(key)) != wanted.record(key)
                 # What was unreadable closed its app. There is nothing to go back to.
                 and key not in before.unreadable
                 and not any(key in former for former in judged)
             ]
-            if keys:
+            records = [(before.record(key), wanted.record(key)) for key in keys]
+            if all(with_facts(old, new) == new for old, new in records):
+                self._pass_facts(before, keys)
+            else:
                 yield JudgedChange((generation,), before.generation, _records(self.in_force, keys))
+
+    def _pass_facts(self, before: Desired, keys: Iterable[str]) -> None:
+        """Put later facts into the former records, so that going back to these keeps them."""
+
+        def updated(change: JudgedChange, key: str) -> JudgedChange:
+            old, was, now = change.former.get(key), before.record(key), self.wanted.record(key)
+            if isinstance(old, App) and isinstance(was, App) and isinstance(now, App):
+                return replace(
+                    change, former={**change.former, key: with_later_facts(old, was, now)}
+                )
+            return change
+
+        for key in keys:
+            self.refused = [updated(one, key) for one in self.refused]
+            self.trial = self.trial and updated(self.trial, key)
 
     def _take(self, changes: Iterable[JudgedChange], now: float) -> None:
         new = [*changes]
@@ -228,7 +245,7 @@ class Refusals:
     def _put_in_force(self, difference: StateDifference) -> StateDifference:
         wanted = self.in_force = self.wanted
         held = {
-            key: with_facts(record, wanted.record(key))
+            key: with_narrower_facts(record, wanted.record(key))
             for one in self.refused
             for key, record in one.former.items()
             if key not in wanted.unreadable

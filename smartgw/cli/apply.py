@@ -10,7 +10,9 @@ from smartgw.cli.waiting import WAIT, conclude, patient
 HELP = "put the apps and rules of some files in force, as one change"
 EXAMPLES = f"""\
 Up to 1,000 records come into force together, or none is stored. Each replaces its record as a
-whole. Records that the files do not name stay as they are. A folder stands for all .json and .toml
+whole, but an app keeps its state unless the file names one.
+
+Records that the files do not name stay as they are. A folder stands for all .json and .toml
 files in it. smartgw diff shows what would change, and smartgw rollback undoes it.
 
 a file:

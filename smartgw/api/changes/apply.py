@@ -1,7 +1,7 @@
 """The API's operations that store many records as one, and undo that (contract 16.2, 16.14)."""
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from smartgw.api.operations import (
 )
 from smartgw.api.records import name_taken, newer_version, no_state, not_stored
 from smartgw.api.rules import advice_for, read_body
+from smartgw.callers.terms import OPEN
 from smartgw.changes.history import Content, PastRecord, past_change
 from smartgw.executor import BackgroundExecutor
 from smartgw.problems.events import named
@@ -112,7 +113,9 @@ class ApplyApi:
         if past is None or not sees_past(call, past, self._durable().desired):
             message = f"no change with the generation {body.generation} is kept"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
-        document = ChangeDocument({one.key: one.before for one in past})
+        document = ChangeDocument(
+            {one.key: one.before for one in past}, undone={one.key: one.after for one in past}
+        )
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
         guarded = () if body.force else past
         stored = await self._commit(
@@ -178,7 +181,7 @@ class ApplyApi:
                 "generation": committed.generation,
                 "changed": changed,
                 "unchanged": len(document.wanted) - len(changed),
-                "advice": await self._aside.run(self._advice, document) if document.rules else [],
+                "advice": [*_opened(committed), *await self._aside.run(self._advice, document)],
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
             }
@@ -229,11 +232,22 @@ def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> lis
             "record": name_of(key),
             "action": _action(key in before.records, content is not None),
             "before": _shown(content_in(before, key), whole),
-            "after": _shown(content, whole),
+            "after": _shown(
+                content if isinstance(content, bytes) else committed.change[key], whole
+            ),
         }
         for key, content in document.wanted.items()
         if key in committed.change
     ]
+
+
+def _opened(committed: Committed) -> Iterator[str]:
+    """Yield advice on each closed app that a change opens. Its file may just lack a member."""
+    for key, app in committed.change.items():
+        before = committed.before.record(key)
+        was_closed = isinstance(before, App) and (before.terms or OPEN).closed
+        if was_closed and isinstance(app, App) and not (app.terms or OPEN).closed:
+            yield f"{name_of(key)}: this opens the app to everybody; see callers and exposure"
 
 
 def _action(was: bool, stays: bool) -> str:

@@ -7,7 +7,7 @@ A record is named by its section and id: `apps/shop`, `rules/shop`, `enrolments/
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from smartgw.api.control import app_of, enrolment_of
 from smartgw.api.forms.changes import ChangeWrite
 from smartgw.api.operations import json_pointer, validated
 from smartgw.api.rules import canonical
+from smartgw.changes.facts import with_facts, with_later_facts
 from smartgw.changes.history import Content
 from smartgw.changes.references import upstream_apps
 from smartgw.proxy import app_rules
@@ -58,12 +59,16 @@ class ChangeDocument:
         rules: those that were read, by app.
         faults: what is wrong whatever the state is.
         invalid: the keys of the records with such faults.
+        stateless: the keys of the apps that name no state. They keep the one they have.
+        undone: for a rollback, what the change had written. Facts of later changes stay.
     """
 
     wanted: dict[str, Content] = field(default_factory=dict)
     rules: dict[str, Rules] = field(default_factory=dict)
     faults: list[Fault] = field(default_factory=list)
     invalid: set[str] = field(default_factory=set)
+    stateless: set[str] = field(default_factory=set)
+    undone: dict[str, Content] = field(default_factory=dict)
 
     def plan(self, desired: Desired) -> StateChange:
         """Return the records to write. Raises BadBody with all faults."""
@@ -74,11 +79,24 @@ class ChangeDocument:
         for key, content in sorted(self.wanted.items(), key=lambda pair: pair[1] is not None):
             if (app_id := ruled_app(key)) is None:
                 assert not isinstance(content, bytes)
-                change[key] = content
+                change[key] = self._with_present_facts(key, content, desired.record(key))
             elif content != desired.rules(app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
         return change
+
+    def _with_present_facts(
+        self, key: str, wanted: Record | None, now: Record | None
+    ) -> Record | None:
+        """Return a record that does not undo a suspension in passing."""
+        undone = self.undone.get(key)
+        if not isinstance(now, App):
+            return wanted
+        if isinstance(undone, App) and with_facts(undone, now) != undone:
+            return with_later_facts(wanted, undone, now) if isinstance(wanted, App) else now
+        if isinstance(wanted, App) and key in self.stateless:
+            return replace(wanted, state=now.state)
+        return wanted
 
     def _dangling(self, desired: Desired) -> Iterator[Fault]:
         """Yield a fault for each app that rules need and that would not be there."""
@@ -139,6 +157,8 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
     record: Record
     if section == "apps":
         record = app_of(name, validated(models.AppWrite, data))
+        if "state" not in value:
+            document.stateless.add(app_key(name))
     else:
         cluster, _, host_id = name.partition("/")
         record = enrolment_of(cluster, host_id, validated(models.EnrolmentWrite, data))

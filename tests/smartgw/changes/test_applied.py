@@ -142,6 +142,19 @@ def test_a_rollback_brings_back_the_version(both: list[Gateway]) -> None:
     roll_back(both[1], {"generation": change["generation"] - 1}, 404)
 
 
+def test_a_suspension_stays(both: list[Gateway]) -> None:
+    """16.3: through the same file again and through forced rollbacks, until a file ends it."""
+    changes = [apply(both[0], apps={"held": {"limit": limit}}) for limit in (5, 6)]
+    shut = {"limit": 6, "state": "suspended", "callers": ["keys"]}
+    call(both[0], "PUT", "/api/v3/apps/held", shut)
+    assert "opens the app" in apply(both[0], apps={"held": {"limit": 6}})["advice"][0]
+    for change in changes:
+        roll_back(both[0], change, force=True)
+    app = call(both[0], "GET", "/api/v3/apps/held")
+    assert (app["state"], app["limit"]) == ("suspended", 5)
+    assert apply(both[0], apps={"held": {"limit": 5, "state": "active"}})["changed"]
+
+
 def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Run) -> None:
     """16.3, 16.4, 16.17: the writer, the status and the log have it (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"

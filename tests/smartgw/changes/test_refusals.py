@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -76,6 +77,25 @@ def test_facts_are_not_held_back() -> None:
     assert refusals.in_force.app("a") == App("a", limit=1, state=AppState.SUSPENDED)
     assert refusals.in_force.app("b") == App("b", terms=closed)
     assert [one.generations for one in refusals.refused] == [(4,)]
+
+
+@pytest.mark.parametrize(
+    "shut",
+    [
+        App("a", state=AppState.SUSPENDED),
+        App("a", terms=AppTerms(anyone=False, keys=True)),
+        App("a", terms=AppTerms(internal=True)),
+    ],
+)
+def test_a_refused_change_opens_no_app(shut: App) -> None:
+    """16.3: it swaps one door for another. A later change of its own does open the app."""
+    refusals = started(set())
+    arrive(refusals, [shut])
+    arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
+    assert refusals.in_force.app("a") == shut
+    arrive(refusals, [shut])
+    arrive(refusals, [App("a")])
+    assert refusals.in_force.app("a") == App("a")
 
 
 def test_a_new_gateway_drops_no_guard() -> None:
