@@ -72,6 +72,7 @@ class Acceptance:
         self._files: tuple[JudgedFile, JudgedFile] | None = None
         self._due, self._hurried = asyncio.Event(), asyncio.Event()
         self._awaited = self._on_disk = self._deaths = 0
+        self._unapplied: StateDifference | None = None
         self._retried_at = time.monotonic()
         self._answering_since: float | None = None
         self._task: asyncio.Task[None] | None = None
@@ -177,7 +178,12 @@ class Acceptance:
     def _apply(self, difference: StateDifference) -> None:
         # Before the change can end the process.
         self._keep()
+        if self._unapplied is not None:
+            difference |= self._unapplied
+        # After an error of ours, the ACK of the next change would cover this one too.
+        self._unapplied = difference
         self._on_change(self.desired, difference)
+        self._unapplied = None
         self._due.set()
 
     def _keep(self) -> None:
@@ -193,6 +199,8 @@ class Acceptance:
         while True:
             await self._due.wait()
             self._due.clear()
+            if self._unapplied is not None:
+                continue
             try:
                 self._tell(await self._answer())
             except Exception:  # an error of ours must not silence the gateway for good

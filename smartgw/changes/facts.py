@@ -26,7 +26,7 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
     """
     if not isinstance(new, App):
         return old
-    before = old if isinstance(old, App) else App(new.app_id)
+    before = old if isinstance(old, App) else App(new.app_id, tenant=new.tenant)
     wanted = new.terms or OPEN
     terms = replace(
         before.terms or OPEN,

@@ -1,7 +1,7 @@
 """Decides which changes a gateway refuses, and what is in force instead (contract 16.4, 16.7).
 
 The records of a refused change stay as they were before it. Other changes are not held up, unless
-they write one of these records: then they are judged together with it.
+they build on it: then they are judged together with it.
 """
 
 import json
@@ -11,9 +11,10 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw.changes.facts import is_fact, with_facts, with_later_facts, with_narrower_facts
-from smartgw.state.desired import Desired, StateChange, StateDifference
+from smartgw.changes.references import apps_named
+from smartgw.state.desired import Desired, StateChange, StateDifference, claims_of
 from smartgw.state.durable import MAX_CHANGE
-from smartgw.state.records import App, Record, RecordKind, app_key, kind_of, subject_of
+from smartgw.state.records import App, Record, RecordKind, app_key, app_of_key, kind_of, subject_of
 from smartgw.state.rule_records import RulesHead, ruled_app, rules_key, rules_part_key
 
 TRIAL_SECONDS: Final = 60.0
@@ -38,7 +39,7 @@ class NackReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class JudgedChange:
-    """A change, or several that share a record.
+    """A change, or several that build on each other.
 
     Attributes:
         generations: theirs, ascending.
@@ -54,12 +55,6 @@ class JudgedChange:
     reason: NackReason | None = None
     detail: str = ""
     deaths: int = 0
-
-    def is_changed_by(self, later: "JudgedChange") -> bool:
-        """Return whether a later change writes one of these records, or needs one."""
-        apps = (app_key(app) for app in map(ruled_app, later.former) if app)
-        needs = any(key in self.former and self.former[key] is None for key in apps)
-        return needs or not self.former.keys().isdisjoint(later.former)
 
 
 def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | None:
@@ -99,6 +94,7 @@ class Refusals:
         before, self.wanted = self.wanted, wanted
         if self._begun:
             self._take(self._changes(before, difference), now)
+            self._follow_tenants(difference.apps)
         else:
             self._begin(difference.apps, now)
         return self._put_in_force(difference)
@@ -203,15 +199,54 @@ class Refusals:
         self._judge(new, now)
 
     def _joined(self, changes: Iterable[JudgedChange]) -> list[JudgedChange]:
-        """Join changes with each other and with refused ones, where they share records."""
+        """Join changes with each other and with refused ones, where they build on them."""
         joined: list[JudgedChange] = []
         for change in changes:
-            shared = [one for one in (*self.refused, *joined) if one.is_changed_by(change)]
+            shared = [one for one in (*self.refused, *joined) if self._builds_on(change, one)]
             if shared:
                 self.refused = [one for one in self.refused if one not in shared]
                 joined = [one for one in joined if one not in shared]
             joined.append(_as_one([*shared, change]))
         return joined
+
+    def _builds_on(self, later: JudgedChange, earlier: JudgedChange) -> bool:
+        """Return whether a change cannot be in force without an earlier one.
+
+        It writes the same record, needs an app that the earlier one adds, or takes away a name or
+        an app that the earlier one gives up.
+        """
+        wanted, former = self.wanted, earlier.former
+        if not former.keys().isdisjoint(later.former):
+            return True
+        needed = (app_key(app) for key in later.former for app in apps_named(wanted, key))
+        taken = {name for key in later.former for name in claims_of(wanted.record(key))}
+        deleted = {app_of_key(key) for key in later.former if key not in wanted.records}
+        return (
+            any(key in former and former[key] is None for key in needed)
+            or any(taken.intersection(claims_of(record)) for record in former.values())
+            or any(deleted and deleted & apps_named(self.in_force, key) for key in former)
+        )
+
+    def _follow_tenants(self, app_ids: Iterable[str]) -> None:
+        """Forget the former records of apps that have another tenant now.
+
+        They would let in the keys of the old tenant, or read the secrets of the new one.
+        """
+        moved = [
+            key
+            for app_id in app_ids
+            if (old := self.in_force.app(app_id)) and (new := self.wanted.app(app_id))
+            if old.belongs_to != new.belongs_to
+            for key in (app_key(app_id), rules_key(app_id))
+        ]
+
+        def updated(change: JudgedChange) -> JudgedChange:
+            present = _records(self.wanted, (key for key in moved if key in change.former))
+            return replace(change, former={**change.former, **present})
+
+        if moved:
+            self.refused = [*map(updated, self.refused)]
+            self.trial = self.trial and updated(self.trial)
 
     def _judge(self, changes: Iterable[JudgedChange], now: float) -> None:
         taken = []
@@ -228,7 +263,7 @@ class Refusals:
         trial = self.trial
         if trial is not None and trial.deaths:
             again = change.generations[-1] <= trial.generations[-1]
-            if again or not trial.is_changed_by(change):
+            if again or not self._builds_on(change, trial):
                 return  # it stays the suspect
         # More are a restored backup or a long absence, and too many to keep.
         self.trial = change if len(change.former) <= 2 * MAX_CHANGE else None

@@ -7,7 +7,7 @@ apps claim a name, the record with the lower revision gets it, so all gateways a
 import base64
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from hashlib import blake2b
 from itertools import islice
 from typing import Final, TypeVar
@@ -130,6 +130,13 @@ class StateDifference:
     def secrets(self) -> bool:
         """Whether a secret was written or deleted."""
         return any(key.startswith(SECRETS) for keys in self.written.values() for key in keys)
+
+    def __or__(self, other: "StateDifference") -> "StateDifference":
+        """Return what differs in either, without `written`."""
+        names = (one.name for one in fields(self) if one.compare)
+        return StateDifference(
+            **{name: getattr(self, name) | getattr(other, name) for name in names}
+        )
 
     def __bool__(self) -> bool:
         named = self.apps or self.zones or self.domains or self.keys

@@ -98,6 +98,30 @@ def test_a_refused_change_opens_no_app(shut: App) -> None:
     assert refusals.in_force.app("a") == App("a")
 
 
+def test_no_app_is_held_for_another_tenant() -> None:
+    """16.3, 16.16: the tenant decides whose keys open an app, and whose secrets its rules read."""
+    refusals, closed = started(set()), AppTerms(anyone=False, keys=True)
+    arrive(refusals, [App("a", tenant="acme"), rules("a", 1)])
+    arrive(refusals, [App("b", tenant="acme", terms=closed), rules("a", 2, lacking=True)])
+    assert refusals.in_force.tenant_of("b") == "acme"
+    arrive(refusals, [App("a", tenant="beta")])
+    assert refusals.in_force.tenant_of("a") == "beta"
+    assert refusals.in_force.rules("a") == refusals.wanted.rules("a")
+
+
+@pytest.mark.parametrize(
+    "later", [App("other", label="freed"), RulesHead("other", b'{"upstreams":{"u":{"app":"new"}}}')]
+)
+def test_what_builds_on_a_refused_change_waits_with_it(later: Record) -> None:
+    """16.4: it takes a name that is still in use here, or needs an app that is not here yet."""
+    refusals = started(set())
+    arrive(refusals, [App("a", label="freed"), App("other")])
+    arrive(refusals, [App("a"), App("new"), rules("a", 1, lacking=True)])
+    arrive(refusals, [later])
+    assert [one.generations for one in refusals.refused] == [(5, 6)]
+    assert (refusals.in_force.holder("freed"), refusals.in_force.rules("other")) == ("a", None)
+
+
 def test_a_new_gateway_drops_no_guard() -> None:
     """16.4, 14.3: without former rules, those that it cannot run stay, and it says so."""
     refusals = Refusals(lambda _: False)
