@@ -35,7 +35,7 @@ from tests.servers import PATIENCE, free_port
 
 ZONE = "z.test."
 SMALL = f"$TTL 300\n{SOA}{NS}* A 192.0.2.1\nwww MX 1 Mail\n"
-LARGE = SMALL + "".join(f"$GENERATE 1-50000 {letter}$ A 192.0.2.2\n" for letter in "mn")
+LARGE = SMALL + "".join(f"m{number} A 192.0.2.2\n" for number in range(100_000))
 READERS, ORDERS = 50, 20
 
 
