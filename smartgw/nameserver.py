@@ -187,7 +187,8 @@ class Nameserver:
 
     def hear(self, reports: Iterable[GatewayReport]) -> None:
         """Take the current reports of all other gateways. The first by name notifies first."""
-        others = {f"{one.cluster}/{one.gateway}": one.dns for one in reports if one.dns}
+        # The gateway of a tenant has no zones.
+        others = {one.name: one.dns for one in reports if one.dns and not one.tenants}
         before, self._vault_keys = self._vault_keys, {n: r.vault_keys for n, r in others.items()}
         if self._upkeep is not None and before != self._vault_keys:
             self._upkeep.reseal()

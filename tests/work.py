@@ -23,6 +23,8 @@ from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.records import encode, register
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
+from smartgw_dns.transfers.primary import Primary
+from smartgw_dns.transfers.secondary import Secondary
 from smartgw_dns.zones import master
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.http.syntax import MessageRefused
@@ -32,6 +34,7 @@ from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.registry.pool import Pool
 from tests import work_inputs
 from tests.bench import proc
+from tests.dns.signed_zones import signed
 from tests.dns_fuzz import made_responder
 from tests.gateway import Cluster, Config, Gateway, identity_of
 from tests.raw_http import BadAnswer, Downstream
@@ -180,12 +183,12 @@ class Answered(Asked):
 
 def packets(*, tcp: bool) -> Called:
     """DNS packets, to a server that has kept no answer."""
-    catalog = made_responder().catalog.changed([master.read(work_inputs.LARGE_ANSWERS)])
+    catalog = made_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
     way = Responder.tcp if tcp else Responder.udp
 
     def work(packet: bytes) -> None:
         made = Responder(bytes(32), 0, lambda: 1e9)
-        made.catalog = catalog
+        made.catalog, made.signed = catalog, Primary(made, [Secondary("k", b"s")], lambda: 1e9)
         way(made, packet, "192.0.2.7")
 
     return Called(work)

@@ -40,7 +40,7 @@ LATER = b""
 """Instead of an answer: there is no time for the message now."""
 # Whatever is not of the plain form takes ten times as long to read, so a flood of it gets half of
 # the time.
-_SLICE, _MOST_SPENT = 0.2, 0.1
+_SLICE, _MOST_SPENT, _FOR_SECONDARIES = 0.2, 0.1, 0.02
 _MOST_KEPT = 32_768
 _MOST_FAMILIES = 8_192
 _MOST_KEPT_BYTES = 32 << 20
@@ -60,7 +60,9 @@ Transfer = Iterator[bytes | None]
 
 
 class SignedQueries(Protocol):
-    """Answers queries that have a TSIG record."""
+    """Answers queries that have a TSIG record. `addresses` are those of the secondaries."""
+
+    addresses: frozenset[str]
 
     def respond(
         self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
@@ -120,8 +122,8 @@ class Responder:
         rate: maximum number of similar UDP answers a second for a network, 0 for no limit.
 
     Attributes:
-        odd: number of packets without the usual form, which take long.
-        unread: number of such UDP packets that were dropped for lack of time.
+        odd: number of packets that took long: without the usual form, or with a new proof.
+        unread: number of unusual UDP packets that were dropped for lack of time.
         signed: answers secondaries; None if there are none.
     """
 
@@ -198,7 +200,7 @@ class Responder:
         query = plain(packet)
         may_keep = query is not None and (query.edns is None or not query.edns.cookie)
         if query is None:
-            if not self._has_time():
+            if not self._has_time(address, tcp=False):
                 self.unread += 1
                 return None
             query = self._read(packet)
@@ -247,7 +249,7 @@ class Responder:
         """
         query = plain(packet)
         if query is None:
-            if not self._has_time():
+            if not self._has_time(address, tcp=True):
                 return LATER
             query = self._read(packet)
         if query is None:
@@ -321,11 +323,16 @@ class Responder:
 
     # ---- what is asked ----
 
-    def _has_time(self) -> bool:
-        """Return whether there is time for a packet without the usual form."""
+    def _has_time(self, address: str, *, tcp: bool) -> bool:
+        """Return whether there is time for a packet without the usual form.
+
+        Secondaries get more, so a flood cannot cut them off. Over UDP their address may be forged.
+        """
         now = int(self._wall() / _SLICE)
         if now != self._slice:
             self._slice, self._spent = now, 0.0
+        if self.signed is not None and address in self.signed.addresses:
+            return tcp or self._spent < _MOST_SPENT + _FOR_SECONDARIES
         return self._spent < _MOST_SPENT
 
     def _read(self, packet: bytes) -> Query | None:
@@ -382,6 +389,7 @@ class Responder:
 
     def _write(self, sought: _Sought, query: Query) -> EncodedAnswer:
         dnssec = query.edns is not None and query.edns.dnssec_ok
+        self.odd += dnssec and isinstance(sought.zone, SignedZone)
         written, may_keep = write_for(
             self._catalog, sought.zone, sought.place, query.qname, query.qtype, dnssec
         )

@@ -336,6 +336,8 @@ def kind_of(key: str) -> str:
 
 def form_of(record: Record) -> int:
     """Return the version of the form that a gateway must know to read a record."""
+    if isinstance(record, ZoneHead) and record.signing is not None:
+        return SIGNED
     return WITH_TERMS if isinstance(record, App) and record.terms is not None else 1
 
 

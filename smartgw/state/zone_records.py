@@ -100,8 +100,8 @@ def part_name(nonce: bytes) -> str:
 
 
 def head_members(head: ZoneHead) -> dict[str, Any]:
-    """Return the stored members of a head. Only those of a signed zone include the version."""
-    signed = {} if head.signing is None else {"v": SIGNED, "signing": _stored(head.signing)}
+    """Return the stored members of a head, without the version."""
+    signed = {} if head.signing is None else {"signing": _stored(head.signing)}
     return {
         "zone": text_of(head.origin),
         "serial": head.serial,

@@ -125,6 +125,20 @@ def test_a_damaged_request_raises_nothing() -> None:
     assert len(begun) == 2 * (2 + 4)  # the id, and the TTL of the TSIG record
 
 
+def test_a_flood_leaves_time_for_secondaries() -> None:
+    """8.7: strangers use up the time for unusual packets, but not that of secondaries."""
+    clock = iter([0.0, 0.0, 0.11])
+    responder = Responder(bytes(32), 0, lambda: next(clock, 0.11))
+    known = replace(OURS, addresses=(("::2", 53),))
+    primary = responder.signed = Primary(responder, [known], time.time)
+    packet = request(replace(OURS, secret=b"wrong").key, 0).to_wire()
+    assert responder.udp(packet, "::1")
+    assert primary.refusals == {}
+    assert not responder.udp(packet, "::1")
+    assert responder.udp(packet, "::2")
+    assert primary.refusals == {known: "BADSIG"}
+
+
 def test_a_transfer_is_one_version() -> None:
     """8.7: writes during a transfer do not reach it, nor one that shares its messages."""
     rig = Rig(LARGE)

@@ -32,7 +32,7 @@ from tests.dns_servers import running
 from tests.dns_validators import Validator, delv, zone_faults
 from tests.gateway import wait_until
 
-WITHIN, WRITERS, BY_DELV = 5.0, 4, 200
+WITHIN, WRITERS, BY_DELV = 5.0, 8, 200
 _PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
 
 
@@ -66,14 +66,12 @@ def _change(rig: Primaries, zones: Sequence[Generated], count: int) -> bool:
         chance = random.Random(writer)
         for number in range(writer, count, WRITERS):
             origin = chance.choice(origins[writer::WRITERS])
-            labels = [
-                "new",
-                *(f"n{n}" for n in chance.sample(range(999), int(1_001 ** chance.random()) - 1)),
-            ]
+            # Pairs of records, so that 1,000 fit into one request.
+            pairs = chance.sample(range(500), int(1_000 ** chance.random()) // 2)
+            rdatas = {f"n{n}": chance.choice(([f"a{number}", f"b{number}"], None)) for n in pairs}
             changes = [
-                {"name": f"{label}.{origin}", "type": "TXT", "ttl": 60}
-                | {"rdata": [str(number)] if label == "new" or chance.random() < 0.6 else None}
-                for label in labels
+                {"name": f"{label}.{origin}", "type": "TXT", "ttl": 60, "rdata": rdata}
+                for label, rdata in {**rdatas, "new": [str(number)]}.items()
             ]
             serial = rig.call("PATCH", origin, {"changes": changes}, number % 3)["serial"]
             arrive(origin, serial)

@@ -99,6 +99,7 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
             for label, rdtype in map(str.split, QUESTIONS):
                 assert resolver.validates(f"{label}.{zone}", rdtype), (name, label, resolver.log())
     assert delv(rig.ports[0], zone, anchor, f"x.apps.{zone}", "CAA")
+    assert delv(rig.ports[0], zone, anchor, f"x.apps.{zone}", "NSEC")
     assert not delv(rig.ports[0], zone, anchor[:-8] + "0" * 8, f"x.apps.{zone}", "CAA")
     assert min(rig.metric("smartgw_dns_signature_seconds_left")) > 1_209_600
 

@@ -8,6 +8,9 @@ from smartgw_dns.zones.catalog import DS, Answer, Owned, Served
 from smartgw_dns.zones.names import ASTERISK
 from smartgw_dns.zones.zone import DNAME, NS, Fit, Zone
 
+_MOST_OPTIONAL = 8
+"""Rrsets with addresses in an answer. Each costs a signature, and more fit into no datagram."""
+
 
 def prove(answer: Answer, qname: bytes) -> Answer:
     """Return the answer with its proofs, or the same object if none of its zones is signed.
@@ -46,7 +49,8 @@ def prove(answer: Answer, qname: bytes) -> Answer:
     owners = ((one, one.covering(key)) for one, key in denied if isinstance(one, SignedZone))
     for one, owner in dict.fromkeys(owners):
         authority += _signed(one, Owned(owner, one.nsec(owner)))
-    additional = tuple(one for owned in answer.additional for one in _signed(zone, owned))
+    wanted = answer.additional[: answer.glue + _MOST_OPTIONAL]
+    additional = tuple(one for owned in wanted for one in _signed(zone, owned))
     return replace(answer, answer=tuple(records), authority=tuple(authority), additional=additional)
 
 

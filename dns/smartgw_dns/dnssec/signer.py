@@ -5,6 +5,7 @@ imported late, because most gateways sign nothing.
 """
 
 import struct
+from array import array
 from collections.abc import Mapping
 from functools import lru_cache
 from hashlib import blake2b
@@ -89,7 +90,8 @@ class ZoneSigner:
         labels = len(starts(key)) - key.startswith(ASTERISK)
         fields = (rrset.rdtype, ALGORITHM, labels, rrset.ttl, expiration, inception)
         heads = [_RRSIG.pack(*fields, tag) + self._origin for tag in self._tags]
-        digest = blake2b(b"".join(rrset.records(key)), digest_size=15).digest()
+        sizes = array("I", (len(rrset.rdatas), *map(len, rrset.rdatas))).tobytes()
+        digest = blake2b(b"".join((heads[0], key, sizes, *rrset.rdatas)), digest_size=15).digest()
         made = self._kept.get(digest)
         if made is None:
             # RFC 4034 3.1.8.1. `dns.dnssec.sign` gives the same bytes in four times the time.

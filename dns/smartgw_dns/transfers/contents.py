@@ -125,6 +125,7 @@ class SharedBodies:
     def __init__(self, source: Iterator[Body | None]) -> None:
         self._source = source
         self._made: list[Body] = []
+        self._fault: Exception | None = None
 
     def __iter__(self) -> Iterator[Body | None]:
         at = 0
@@ -133,10 +134,15 @@ class SharedBodies:
                 yield self._made[at]
                 at += 1
                 continue
+            if self._fault is not None:
+                raise self._fault
             try:
                 body = next(self._source)
             except StopIteration:
                 return
+            except Exception as error:  # the other readers must not take it for the end
+                self._fault = error
+                raise
             if body is None:
                 yield None
             else:

@@ -59,6 +59,7 @@ class Primary:
         self.counts = Counter(dict.fromkeys(OUTCOMES, 0))
         self.last: dict[bytes, dict[Secondary, LastTransfer]] = {}
         self.refusals: dict[Secondary, str] = {}
+        self.addresses = frozenset(host for one in secondaries for host, _ in one.addresses)
         self._responder, self._wall = responder, wall
         self._secondaries = {wire_of(one.key.name).lower(): one for one in secondaries}
         self._catalogs = {one: empty_catalog(one.catalog) for one in secondaries if one.catalog}
@@ -122,8 +123,10 @@ class Primary:
             return tsig.sign(responder.message(query, encoded, address, most), int(self._wall()))
 
         if tsig.error:
-            self.refusals[secondary] = dns.rcode.to_text(tsig.error, tsig=True)
-            return refuse(NOTAUTH, self.refusals[secondary].lower())
+            error = dns.rcode.to_text(tsig.error, tsig=True)
+            if any(address == host for host, _ in secondary.addresses):
+                self.refusals[secondary] = error
+            return refuse(NOTAUTH, error.lower())
         self.refusals.pop(secondary, None)
         qtype = query.qtype
         zone = self.zone_for(secondary, query.qname.lower()) if query.qclass == IN else None

@@ -37,15 +37,15 @@ class TsigExchange:
             self._asked = dns.rdata.from_wire(
                 _ANY, _TSIG, packet, found.rdata_at, len(packet) - found.rdata_at
             )
-            _library.validate(packet, key, key.name, self._asked, now, b"", found.at)
-            if abs(self._asked.time_signed - now) > _FUDGE:
+            # The MAC comes first, whatever the library does: BADTIME is signed (RFC 8945 5.2).
+            signed_at = self._asked.time_signed
+            _library.validate(packet, key, key.name, self._asked, signed_at, b"", found.at)
+            if abs(signed_at - now) > min(_FUDGE, self._asked.fudge):
                 self.error = dns.rcode.BADTIME
         except dns.tsig.BadAlgorithm:
             self.error = dns.rcode.BADKEY
         except dns.tsig.BadSignature:
             self.error = dns.rcode.BADSIG
-        except dns.tsig.BadTime:
-            self.error = dns.rcode.BADTIME
         except dns.exception.DNSException as error:
             raise ValueError("a malformed TSIG record") from error
         self.size = len(self._owner) + RECORD_HEAD.size + len(self._asked.to_wire())

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from smartgw.changes.verdicts import check_readable
 from smartgw.problems.report import DnsReport, GatewayReport
+from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import Unreadable, decode, encode, key_of
 from smartgw.state.vault import make_vault
 from smartgw.zones import upkeep
@@ -139,7 +141,11 @@ async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -
     gateway.dns.hear(other("another"))
     assert "far/g could not read" in await zones("sign a.z", 1)
     gateway.dns.hear([])
+    unsigned = gateway.durable.desired
     await zones("sign a.z")
+    head = gateway.dns.store.head(CHILD)
+    with pytest.raises(ChangeRefused, match="too old"):
+        check_readable(unsigned, {key_of(head): head}, [(other()[0], True)])
     await gateway.dns.stop()
     settings = with_vault(tmp_path, "new", "vault")
     vault: Any = make_vault(settings)
