@@ -222,6 +222,8 @@ class Acceptance:
         refused += _unreadable(wanted)
         self._answering_since = time.monotonic()
         try:
+            if self._files is not None:
+                await self._files[0].sync()  # the former records of what is refused
             await self._gateway.settle()
             self._on_disk = wanted.generation
         except OSError as error:

@@ -1,5 +1,6 @@
 """Keeps refused changes, and the one on trial, across a restart (contract 16.4, 16.7)."""
 
+import asyncio
 import fcntl
 import json
 import logging
@@ -21,8 +22,8 @@ _log = logging.getLogger(__name__)
 class JudgedFile:
     """A signed file with some changes. Raises OSError if it cannot be opened.
 
-    It has to outlive the process, not the machine. So it is written in place and never synced,
-    which is quick enough to do before each change.
+    It is written in place, which is quick enough to do before each change. That outlives the
+    process. After `sync` it outlives the machine too.
 
     Attributes:
         orphaned: no other process has it open. During a handover one has.
@@ -32,6 +33,7 @@ class JudgedFile:
         self._path, self._identity = path, identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         self._written: Sequence[JudgedChange] = ()
+        self._synced = True
         self._log = RateLimitedLogger(60.0, _log)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -45,7 +47,8 @@ class JudgedFile:
         try:
             size = min(os.fstat(self._descriptor).st_size, _FORM.most)
             if data := os.pread(self._descriptor, size, 0):
-                body = _FORM.body(data, self._identity.public_key)
+                # The rest of a longer content may follow.
+                body = _FORM.body(next(_FORM.split(data)), self._identity.public_key)
                 self._written = tuple(map(_change_of, json.loads(body)))
         except (OSError, ValueError) as error:
             _log.warning("%s is ignored: %s", self._path, error)
@@ -60,9 +63,15 @@ class JudgedFile:
             os.pwrite(self._descriptor, data, 0)
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
                 os.ftruncate(self._descriptor, len(data))
-            self._written = changes
+            self._written, self._synced = changes, False
         except OSError as error:
             self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
+
+    async def sync(self) -> None:
+        """Wait until the content is on disk. Raises OSError."""
+        if not self._synced:
+            self._synced = True
+            await asyncio.to_thread(os.fsync, self._descriptor)
 
     def close(self) -> None:
         """Leave the file as it is."""

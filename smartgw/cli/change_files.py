@@ -113,7 +113,11 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
     for one in changed if dry_run else changed[:_LISTED]:
         yield f"{_SIGNS[one['action']]} {one['record']}"
         if dry_run and one["after"] is not None:
-            yield from (f"    {line}" for line in differing("", one["before"], one["after"]))
+            # What is empty in a new record is not worth a line.
+            before = one["before"] or {
+                name: each for name, each in one["after"].items() if not each
+            }
+            yield from (f"    {line}" for line in differing("", before, one["after"]))
     if not dry_run and len(changed) > _LISTED:
         yield f"and {len(changed) - _LISTED} more"
     yield from (f"note: {text}" for text in applied["advice"])
@@ -128,7 +132,9 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
 
 def differing(path: str, before: Any, after: Any) -> Iterator[str]:
     """Yield a line for each member below `path` in which two JSON values differ."""
-    if isinstance(before, dict | None) and isinstance(after, dict | None):
+    if path and not (before or after) and before != after:
+        yield f"{path}: {_text(before)} -> {_text(after)}"
+    elif isinstance(before, dict | None) and isinstance(after, dict | None):
         before, after = before or {}, after or {}
         for name in before | after:
             yield from differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))

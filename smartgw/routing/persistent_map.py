@@ -4,7 +4,7 @@ The map has 4,000 parts, and a change copies only the affected ones. So a new ve
 a million names takes microseconds.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import compress
 from operator import is_not
 from typing import Final, Generic, TypeVar
@@ -22,12 +22,11 @@ class PersistentMap(Generic[K, V]):
 
     __slots__ = ("_count", "_parts")
 
-    def __init__(self, parts: tuple[dict[K, V], ...] | None = None, count: int = 0) -> None:
+    def __init__(self, parts: list[dict[K, V]] | None = None, count: int = 0) -> None:
         """Create an empty mapping. Only `MapBuilder.done` passes `parts`."""
         if parts is None:
             empty: dict[K, V] = {}
-            # By a list, for a tuple of any length: mypyc checks each member of a fixed one.
-            parts = tuple([empty] * _PARTS)
+            parts = [empty] * _PARTS
         self._parts = parts
         self._count = count
 
@@ -82,7 +81,7 @@ class MapBuilder(Generic[K, V]):
 
     def __init__(self, base: PersistentMap[K, V]) -> None:
         self._base = base
-        self._parts: Sequence[dict[K, V]] = base._parts
+        self._parts = base._parts
         self._count = base._count
         self._own: set[int] = set()
         self.replaced: list[object] = []
@@ -108,12 +107,12 @@ class MapBuilder(Generic[K, V]):
         """Return the new mapping. Do not use the builder after that."""
         if not self._own:
             return self._base
-        return PersistentMap(tuple(self._parts), self._count)
+        return PersistentMap(self._parts, self._count)
 
     def _part(self, key: K) -> dict[K, V]:
         number = hash(key) % _PARTS
         if number not in self._own:
-            if not isinstance(self._parts, list):
+            if not self._own:
                 self._parts = list(self._parts)
             self._own.add(number)
             part = self._parts[number]

@@ -374,7 +374,7 @@ class RoutingTable:
             holder = text
         if holder is None or self._reserved.has_label(text):
             draft.labels.drop(label)
-        else:
+        elif draft.labels.get(label) != holder:
             draft.labels.put(label, holder)
 
     def _unregistered(self, app_id: str) -> bool:
