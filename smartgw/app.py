@@ -483,7 +483,7 @@ class SmartGateway:
         )
         parts = (
             *(self._trust, self._state, self.directory, self._dns, self._credentials, plane),
-            *(pool, self.acceptance),
+            *(pool, self.acceptance, self.rollouts),
             *(() if away else (self._shared, self._certificates)),
         )
         for part in parts:

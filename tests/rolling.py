@@ -1,6 +1,7 @@
 """Real gateways that share a state, and the rollouts that tests take through them."""
 
 import json
+import tomllib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -20,7 +21,7 @@ def marked(mark: str) -> dict[str, Any]:
 
 def name_of(gateway: Gateway) -> str:
     """`cluster/gateway`."""
-    return f"{gateway.cluster.cluster_id}/gateway-{gateway.port}"
+    return f"{gateway.cluster.cluster_id}/{tomllib.loads(gateway.config.read_text())['gateway']}"
 
 
 def call(gateway: Gateway, method: str, path: str, body: object = None) -> Any:

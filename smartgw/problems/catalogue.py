@@ -146,6 +146,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "It serves the apps of that change as before, unlike other gateways.",
         "smartgw gateways says why. To undo the change: smartgw rollback {generation}",
     ),
+    ProblemId.ROLLOUT_STUCK: _Text(
+        WARNING,
+        "The rollout {rollout} cannot go on: {why}.",
+        "Some callers keep its rules, and its records cannot be changed.",
+        "smartgw rollout {rollout}",
+    ),
     ProblemId.GATEWAY_CLOCK: _Text(
         WARNING,
         "The clock of this gateway is {minutes} minutes {side} that of the bus.",

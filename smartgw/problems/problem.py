@@ -48,6 +48,7 @@ class ProblemId(StrEnum):
     NAMES_CONTESTED = "names_contested"
     PORTS_EXHAUSTED = "ports_exhausted"
     REPORTS_REFUSED = "reports_refused"
+    ROLLOUT_STUCK = "rollout_stuck"
     RESTART_NEEDED = "restart_needed"
     SECONDARY_LAGGING = "secondary_lagging"
     SIGNATURES_EXPIRING = "signatures_expiring"
@@ -90,6 +91,7 @@ class SubjectKind(StrEnum):
     DOMAIN = "domain"
     GATEWAY = "gateway"
     HOST = "host"
+    ROLLOUT = "rollout"
     STORE = "store"
 
 

@@ -6,7 +6,6 @@ So a rollback only has to drop that one.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 
 from smartgw.callers.terms import OPEN
 from smartgw.errors import Reason
@@ -109,14 +108,14 @@ class SideChooser:
                 table = one.snapshot
             if new and one is self._for_all:
                 platform = one.platform
-        return RolloutSide(table, platform, cookie, partial(self._ended, keys))
+        return RolloutSide(table, platform, cookie, keys, self._ended)
 
     def _of_forward(self, app_id: str) -> RolloutSide | None:
         """Its sender has applied the rules, and counts it. But its app may be new (15.2)."""
         own = self._by_app.get(app_id)
         if own is None or self._old().app(app_id) is not None:
             return None
-        return RolloutSide(own.snapshot, (), None, partial(self._ended, ()))
+        return RolloutSide(own.snapshot, (), None, (), self._ended)
 
     def _claiming(self, hostname: bytes) -> TrialTable | None:
         label, _, base = hostname.partition(b".")

@@ -133,6 +133,9 @@ class Explanation:
             matched = filters.match(exchange)
             # What opens a tunnel asks for no app.
             reason = Reason.RESERVED_PATH if isinstance(matched, FilterAction) else matched
+        for rollout_id, _, new in () if exchange.side is None else exchange.side.keys:
+            rules = "new" if new else "old"
+            self._say("match", f"this caller has the {rules} rules of the rollout {rollout_id}")
         self._limit(exchange)
         vhost = exchange.vhost
         if reason is not None:

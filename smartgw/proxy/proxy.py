@@ -520,7 +520,7 @@ class Proxy(ExchangeHandler):
         counters.received += exchange.received
         counters.sent += exchange.sent_bytes
         if exchange.side is not None:
-            exchange.side.count(exchange.status, exchange.reason)
+            exchange.side.count(exchange.side.keys, exchange.status, exchange.reason)
         if exchange.reason is not None:
             counters.own_errors[exchange.reason] += 1
             counters.refused[exchange.status // 100] += 1

@@ -13,7 +13,8 @@ from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.load import Settings
-from smartgw.problems.events import EventKind
+from smartgw.problems.events import EventKind, named
+from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.problems.report import GatewayReport
 from smartgw.processes.drain import DrainController
 from smartgw.readiness import Phase
@@ -112,6 +113,18 @@ class Rollouts:
             if self._changed.is_set():
                 self._changed.clear()
                 await self._participant.follow(self._gateway.acceptance.desired)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault for each rollout that needs an operator because something has failed."""
+        for rollout in self._known.values():
+            progress = rollout.progress
+            failed = [name for name, member in progress.members.items() if member.answer.failed]
+            last = progress.state is RolloutState.RUNNING and progress.wave == progress.waves
+            if progress.state is RolloutState.STOPPED or (last and failed):
+                facts = {"rollout": rollout.id, "why": progress.why or f"it needs {named(failed)}"}
+                yield PartFault(
+                    ProblemId.ROLLOUT_STUCK, facts, Subject(SubjectKind.ROLLOUT, rollout.id)
+                )
 
     def families(self) -> Iterator[Family]:
         """Yield the metric of the rollouts under way."""

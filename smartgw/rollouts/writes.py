@@ -25,6 +25,7 @@ from smartgw.state.durable import ChangeRefused, NameTaken
 from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
 from smartgw.state.rule_records import PLATFORM, RulesHead, ruled_app
 
+MAX_OF_TENANT: Final = 3
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
 
 
@@ -85,6 +86,14 @@ def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateCha
         **dict.fromkeys(piece_key(rollout_id, HEAD) for rollout_id in oldest),
         **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},
     }
+
+
+def check_room(desired: Desired, tenants: Collection[str]) -> None:
+    """Raise ChangeRefused if these tenants have their part of the rollouts, which all share."""
+    own = sum(not {*tenants}.isdisjoint(one.tenants or ()) for one, _ in _pinning(desired))
+    if own >= MAX_OF_TENANT:
+        message = f"{own} of your rollouts are under way; complete or abort one of them first"
+        raise ChangeRefused("too_many_rollouts", message)
 
 
 def check_pins(desired: Desired, change: StateChange) -> None:

@@ -1,9 +1,10 @@
 """A rollout as the data path sees it: its new rules, and the side of a request."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from smartgw.errors import Reason
+from smartgw.problems.counts import SideKey
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.rules.plugin_entry import PluginEntry
@@ -37,10 +38,12 @@ class RolloutSide:
         table: returns the routing table of this side, with the present hosts.
         platform: the plugins for all apps, None if they cannot be read.
         cookie: the value of a new cookie that keeps the caller on its side, or None.
-        count: takes the status and the reason with which the request ends.
+        keys: the rollouts that concern the request, and its side in each.
+        count: takes `keys`, and the status and the reason with which the request ends.
     """
 
     table: Callable[[], Snapshot]
     platform: tuple[PluginEntry, ...] | None
     cookie: bytes | None
-    count: Callable[[int, Reason | None], None]
+    keys: Sequence[SideKey]
+    count: Callable[[Sequence[SideKey], int, Reason | None], None]

@@ -18,6 +18,7 @@ from typing import Any
 from smartgw.rollouts.core.traffic import has_new_rules
 from tests.federation import Federation
 from tests.gateway import Gateway
+from tests.raw_http import BadAnswer
 from tests.rolling import NOWHERE, Rolling, acquainted, call, marks, name_of, register
 from tests.servers import free_port
 
@@ -40,7 +41,7 @@ def load(gateway: Gateway, app: str, ended: threading.Event) -> list[tuple[float
         begun = time.monotonic()
         try:
             good = marks(gateway, app, [user])[user] == "old"
-        except (OSError, EOFError, AssertionError):
+        except (OSError, BadAnswer):
             good = False
         asked.append((begun, user, good))
     return asked

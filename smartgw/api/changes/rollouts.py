@@ -26,7 +26,7 @@ from smartgw.rollouts.core.strategy import Strategy
 from smartgw.rollouts.leader import advance
 from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
 from smartgw.rollouts.service import Rollouts
-from smartgw.rollouts.writes import next_id, opening, split, written_by
+from smartgw.rollouts.writes import check_room, next_id, opening, split, written_by
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangePlan, Committed, DurableState, StateUnavailable
 from smartgw.state.records import RecordKind, kind_of
@@ -148,6 +148,8 @@ class RolloutsApi:
                 keys=tuple(keys[:_NAMED]),
                 records=len(keys),
             )
+            if not call.sees(None):
+                check_room(desired, made.tenants or ())
             return {**facts, **opening(desired, made, rest)}
 
         with written_by():

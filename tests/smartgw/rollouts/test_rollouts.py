@@ -82,13 +82,16 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     assert '"old"' in json.dumps(call(first, "GET", f"apps/{app}/rules"))
     generation = rollout.reach("complete", "promote")["generation"]
     assert served(pair, app) == [{"new"}, {"new"}]
-    assert rollout.act("abort") == "over"
+    assert rollout.act("abort") == "over"  # Argo Rollouts 1292
     assert reason(call(first, "POST", "rollbacks?wait=20", {"generation": generation})) is None
     assert served(pair, app) == [{"old"}, {"old"}]
 
 
 def test_requests_that_go_wrong_roll_it_back(pair: Pair, app: str) -> None:
-    """16.13, 16.14: nothing brings the change back, and a mended one can follow at once."""
+    """16.13, 16.14: nothing brings the change back, and a mended one can follow at once.
+
+    Argo Rollouts 2929 and 3578.
+    """
     rollout = Rolling(pair[0], HALF, rules={app: NOWHERE})
     begun = rollout.reach("paused", "start")
     wait_until(lambda: "404" not in marks(pair[1], app).values())
@@ -106,6 +109,7 @@ def test_a_refusal_stops_it_until_it_is_mended(pair: Pair, app: str, plugins: Pa
     rollout = Rolling(pair[0], only(pair[1], on_failure="stop"), rules={app: rules})
     assert "missing_plugin: no file late.py" in rollout.reach("stopped", "start")["why"]
     assert served(pair, app) == [{"old"}, {"old"}]
+    wait_until(lambda: "rollout_stuck" in pair[0].problems())
     (plugins / "late.py").write_text("def before_request(request):\n    return None\n")
     rollout.reach("paused", "retry")
     rollout.reach("rolled_back", "abort")
@@ -141,6 +145,8 @@ def test_apps_come_and_go_by_waves(pair: Pair, app: str) -> None:
     )
     rollout.reach("paused", "start")
     assert served(pair, app) + served(pair, fresh) == [{"old"}, {"404"}, {"404"}, {"new"}]
+    told = call(pair[1], "GET", f"explain?host={fresh}.{BASE_DOMAIN}")
+    assert f"the new rules of the rollout {rollout.id}" in str(told)
     pointing = {"routes": [{"name": "all", "to": "it"}], "upstreams": {"it": {"app": app}}}
     assert reason(call(pair[0], "PUT", "apps/hello/rules", pointing)) == "in_rollout"
     rollout.reach("complete", "promote")
