@@ -1,7 +1,7 @@
 """Selects the records that a gateway apart gets (contract 16.9).
 
-These are the apps of its tenants with their rules, domains, keys and secrets, the plugins of all
-apps, and the hosts of its cluster as far as they may serve these apps. Any other kind stays away.
+These are the apps of its tenants with their rules, domains, keys, secrets and rollouts, the plugins
+of all apps, and the hosts of its cluster as far as they may serve these apps. All else stays away.
 """
 
 from collections import defaultdict
@@ -11,6 +11,7 @@ from typing import Final
 
 from smartgw.bundles.checksums import Checksums
 from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
+from smartgw.rollouts.rollout import keys_for
 from smartgw.state.desired import Desired, Skipped, value_of
 from smartgw.state.records import App, RecordKind, encode, key_of, kind_of
 from smartgw.state.rule_records import PLATFORM, rules_key
@@ -56,8 +57,8 @@ class Portion:
             self._follow_hosts(moved & self._apps)
         keys |= self._follow_dependents(keys)
         # The plugins of all apps run there too, and need their secrets.
-        secrets = desired.secret_keys(PLATFORM).values()
-        derived = {key: value_of(desired.records.get(key)) for key in secrets} | self._enrolments
+        copied = (*desired.secret_keys(PLATFORM).values(), *keys_for(desired, self._tenants))
+        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
         wanted = {
             key: value_of(desired.records.get(key)) if self._has(key) else None for key in keys
         }

@@ -123,6 +123,10 @@ class Acceptance:
         self._keep()
         return allowed
 
+    def holds_back(self, key: str) -> bool:
+        """Return whether another record is in force here than the state has."""
+        return self.desired.record(key) != self._refusals.wanted.record(key)
+
     def has_crashed(self, generation: int) -> bool:
         """See `Refusals.has_crashed`."""
         return self._refusals.has_crashed(generation)

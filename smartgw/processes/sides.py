@@ -52,7 +52,11 @@ class TrialTable:
     def has_facts_of(self, vhost: VirtualHost) -> bool:
         """Return False if an app was suspended or closed since this table was made (16.3)."""
         app = self.apps.get(vhost.app_id)
-        return app is None or _facts(app.policy) == _facts(vhost.policy)
+        if app is not None:
+            return _facts(app.policy) == _facts(vhost.policy)
+        # A deleted app is open to everybody while hosts announce it.
+        left = self.snapshot().app(vhost.app_id)
+        return left is None or _facts(left.policy) == _facts(vhost.policy)
 
     def snapshot(self) -> Snapshot:
         """Return the present routing table with the change."""

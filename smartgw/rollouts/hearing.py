@@ -3,13 +3,14 @@
 Every gateway listens all the time, so any of them can take the lead without asking the others.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 from smartgw.problems.report import FORGOTTEN, MAX_GATEWAYS, SILENT, GatewayReport, ReportedRollout
 from smartgw.rollouts.core.machine import RolloutMachine
 from smartgw.rollouts.core.progress import RolloutState, WaveAnswer
 from smartgw.rollouts.core.traffic import SideCount, total
-from smartgw.rollouts.rollout import Rollout
+from smartgw.rollouts.rollout import Rollout, takes_part
 
 _REPORTS_A_SECOND: Final = 25
 """Of all gateways together, during a rollout. Each gateway verifies each of them."""
@@ -36,12 +37,13 @@ class Hearing:
         """Note that the bus or the state is away. Nobody's silence until now counts."""
         self._listening = now
 
-    def present(self, now: float) -> list[str]:
-        """Return the gateways that report, and take requests."""
+    def present(self, tenants: Collection[str] | None, now: float) -> list[str]:
+        """Return the gateways that report, take requests, and belong in a rollout of `tenants`."""
         return [
             name
             for name, (report, at) in self._heard.items()
             if now - at < SILENT and not (report.leaving or report.drained)
+            if takes_part(report.tenants, tenants)
         ]
 
     def leader(self, now: float) -> str | None:
@@ -50,10 +52,11 @@ class Hearing:
         return next((one.name for one, at in newest if one.leads and now - at < SILENT), None)
 
     def said(self, rollout: Rollout) -> dict[str, ReportedRollout]:
-        """Return what each gateway has said of the present step of a rollout."""
+        """Return what each member has said of the present step of a rollout."""
         return {
             name: one
             for name, (report, _) in self._heard.items()
+            if name in rollout.progress.members
             for one in report.rollouts
             if (one.id, one.step) == (rollout.id, rollout.progress.step)
         }
@@ -96,11 +99,11 @@ class Hearing:
         elif min(others) >= patience:
             # They may come back one by one.
             self.interrupt(now)
-        for name in self.present(now):
+        for name in self.present(rollout.tenants, now):
             machine.join(name)
         machine.compare(*self.traffic(rollout))
         for name in progress.members:
-            if quiet[name] >= FORGOTTEN or self._has_left(name, now - lately):
+            if quiet[name] >= FORGOTTEN or self._has_left(name, rollout, now - lately):
                 machine.leave(name)
         if machine.progress.step != progress.step:
             return  # what was said is no answer to the new step
@@ -114,15 +117,18 @@ class Hearing:
         _, at = self._heard.get(gateway, (None, self._listening))
         return now - max(at, self._listening)
 
-    def _has_left(self, gateway: str, before: float) -> bool:
+    def _has_left(self, gateway: str, rollout: Rollout, before: float) -> bool:
         """After a handover, the next process of a gateway goes on reporting under its name."""
         report, at = self._heard.get(gateway, (None, 0.0))
-        return report is not None and (report.drained or (report.leaving and at < before))
+        if report is None:
+            return False
+        ended = report.leaving and at < before
+        return ended or report.drained or not takes_part(report.tenants, rollout.tenants)
 
     def _is_sure(self, rollout: Rollout, since: float) -> bool:
         """Return whether all that have taken the change still say so. One may have died of it."""
         said = self.said(rollout)
-        return all(
+        return not rollout.progress.untried and all(
             name in said and self._heard[name][1] >= since
             for name, member in rollout.progress.members.items()
             if member.answer is WaveAnswer.ACKED

@@ -8,7 +8,7 @@ from smartgw.rollouts.core.machine import RolloutMachine
 from smartgw.rollouts.core.pieces import FIRST, HEAD, piece_key
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.rollout import Pinned, Rollout, generation_of, rollout_in, stored_pieces
-from smartgw.rollouts.writes import written_by
+from smartgw.rollouts.writes import check_deletions, written_by
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import (
     AUTHORSHIP,
@@ -80,15 +80,20 @@ async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gatewa
 
 async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
     """Write the pinned records as one change of their author. Return its generation."""
+
+    def plan(desired: Desired) -> StateChange:
+        if not _stands(desired, rollout):
+            return {}
+        check_deletions(desired, rollout.id, pinned)
+        return pinned.over(desired)
+
     approvers = ", ".join(rollout.progress.approved_by)
     about = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
     note = f"{rollout.note} ({about})" if rollout.note else about
     token = AUTHORSHIP.set(Authorship(rollout.author, rollout.request_id, gateway, note))
     try:
         with written_by(rollout.id):
-            done = await durable.commit(
-                lambda now: pinned.over(now) if _stands(now, rollout) else {}
-            )
+            done = await durable.commit(plan)
     finally:
         AUTHORSHIP.reset(token)
     # Without a change, the leader before has stored it. A change is named by its last write.

@@ -17,7 +17,8 @@ from smartgw.rollouts.rollout import Pinned, Rollout, generation_of, under_way
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.routing.trial import Trial
 from smartgw.state.desired import Desired
-from smartgw.state.rule_records import PLATFORM
+from smartgw.state.records import app_key, subject_of
+from smartgw.state.rule_records import PLATFORM, rules_key
 
 _STEPS_BEFORE: Final = round(600 / STEP)
 """The ten minutes before a rollout, in steps of the traffic's history."""
@@ -100,6 +101,9 @@ class Participant:
         for app_id in sorted(pinned.apps):
             if file := missing_plugin(after, app_id, acceptance.has_file):
                 return f"{NackReason.MISSING_PLUGIN}: no file {file} in plugins.dir"
+            for key in {app_key(app_id), rules_key(app_id)} - pinned.change.keys():
+                if acceptance.holds_back(key):
+                    return f"it refuses an earlier change ({subject_of(key)})"
         generation = generation_of(after, rollout.id, FIRST)
         running = {(one.rollout_id, one.step) for one in self._trials if one.share}
         if (rollout.id, rollout.progress.step) not in running:

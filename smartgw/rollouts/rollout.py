@@ -5,7 +5,7 @@ the head of a thousand gateways fits into one record.
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import lru_cache
 from itertools import count
 from typing import Final
@@ -16,7 +16,7 @@ from smartgw.rollouts.core.pieces import FIRST, HEAD, RolloutPiece, piece_key
 from smartgw.rollouts.core.progress import RolloutProgress, UnixTime
 from smartgw.rollouts.core.strategy import RolloutValue, Strategy
 from smartgw.state.desired import Desired, StateChange, claims_of
-from smartgw.state.records import app_of_key, decode, encode
+from smartgw.state.records import app_of_key, decode, encode, key_of
 from smartgw.state.rule_records import cut, ruled_app
 
 MAX_ACTIVE: Final = 20
@@ -77,6 +77,23 @@ class Pinned:
             key: record and with_facts(record, desired.record(key))
             for key, record in self.change.items()
         }
+
+
+def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool:
+    """Return whether a gateway is in a rollout, by the tenants of both.
+
+    Only a gateway apart names tenants. It may neither see nor fail a rollout that is not all its
+    own, and gets its part of that at the end.
+    """
+    return not served or (changed is not None and {*changed} <= {*served})
+
+
+def keys_for(desired: Desired, tenants: Collection[str]) -> Iterator[str]:
+    """Yield the keys of the rollouts that a gateway apart takes part in."""
+    for rollout, _ in under_way(desired):
+        if takes_part(tenants, rollout.tenants):
+            yield piece_key(rollout.id, HEAD)
+            yield from map(key_of, stored_pieces(desired, rollout.id))
 
 
 def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:

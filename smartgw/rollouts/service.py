@@ -117,11 +117,8 @@ class Rollouts:
     def faults(self) -> Iterator[PartFault]:
         """Yield a fault for each rollout that needs an operator because something has failed."""
         for rollout in self._known.values():
-            progress = rollout.progress
-            failed = [name for name, member in progress.members.items() if member.answer.failed]
-            last = progress.state is RolloutState.RUNNING and progress.wave == progress.waves
-            if progress.state is RolloutState.STOPPED or (last and failed):
-                facts = {"rollout": rollout.id, "why": progress.why or f"it needs {named(failed)}"}
+            if why := _stuck(rollout):
+                facts = {"rollout": rollout.id, "why": why}
                 yield PartFault(
                     ProblemId.ROLLOUT_STUCK, facts, Subject(SubjectKind.ROLLOUT, rollout.id)
                 )
@@ -199,6 +196,17 @@ class Rollouts:
 
     def _tell(self, machine: RolloutMachine, rollout: Rollout) -> None:
         self.hearing.tell(machine, rollout, time.monotonic())
+
+
+def _stuck(rollout: Rollout) -> str:
+    progress = rollout.progress
+    if progress.state is RolloutState.STOPPED:
+        return progress.why
+    if progress.untried:
+        return "no gateway is left that tries it"
+    failed = [name for name, member in progress.members.items() if member.answer.failed]
+    last = progress.state is RolloutState.RUNNING and progress.wave == progress.waves
+    return f"it needs {named(failed)}" if last and failed else ""
 
 
 def _stage(rollout: Rollout) -> str:

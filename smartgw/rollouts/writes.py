@@ -6,15 +6,16 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import Final
 
-from smartgw.changes.facts import is_fact, with_facts
+from smartgw.changes.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.changes.references import upstream_apps
-from smartgw.rollouts.core.pieces import HEAD, piece_key
+from smartgw.rollouts.core.pieces import FIRST, HEAD, piece_key
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.rollout import (
     MAX_ACTIVE,
     MAX_KEPT,
     Pinned,
     Rollout,
+    generation_of,
     pieces_of,
     rollouts_in,
     under_way,
@@ -23,9 +24,11 @@ from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
 from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangeRefused, NameTaken
 from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
-from smartgw.state.rule_records import PLATFORM, RulesHead, ruled_app
+from smartgw.state.rule_records import PLATFORM, RulesHead, ruled_app, rules_key
+from smartgw.tenants.records import Secret
 
 MAX_OF_TENANT: Final = 3
+_KEPT_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
 
 
@@ -59,6 +62,41 @@ def _with_facts(old: Record | None, new: Record | None) -> Record | None:
     return replace(found, tenant=new.tenant, label=new.label if old is None else found.label)
 
 
+def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None:
+    """Raise ChangeRefused if a change opens an app at once, but its new guards would come later."""
+    for key, app in facts.items():
+        old = desired.record(key)
+        wider = with_facts(old, app) != with_narrower_facts(old, app)
+        if wider and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
+            message = (
+                f"{subject_of(key)} would let more callers in at once, under its old rules; "
+                "keep its state, callers and exposure here, and change them after the rollout"
+            )
+            raise ChangeRefused("would_open", message)
+
+
+def check_deletions(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
+    """Raise ChangeRefused if an app that a rollout deletes was suspended or closed meanwhile.
+
+    Without its record, hosts that announce it would serve everybody.
+    """
+    pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
+    for key, record in pinned.change.items():
+        stored = desired.stored(key) if record is None else None
+        if stored is not None and stored.revision > pinned_at and with_facts(None, stored.record):
+            raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
+
+
+def coming_apps(desired: Desired, change: StateChange, tenant: str) -> int:
+    """Return how many apps rollouts will add to a tenant, beside those of a change."""
+    return sum(
+        isinstance(app, App) and app.belongs_to == tenant
+        for _, pinned in _pinning(desired)
+        for key, app in pinned.change.items()
+        if key not in desired.records and key not in change
+    )
+
+
 def next_id(desired: Desired) -> str:
     """Return the id for a new rollout."""
     number = desired.generation + 1
@@ -90,9 +128,9 @@ def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateCha
 
 def check_room(desired: Desired, tenants: Collection[str]) -> None:
     """Raise ChangeRefused if these tenants have their part of the rollouts, which all share."""
-    own = sum(not {*tenants}.isdisjoint(one.tenants or ()) for one, _ in _pinning(desired))
-    if own >= MAX_OF_TENANT:
-        message = f"{own} of your rollouts are under way; complete or abort one of them first"
+    own = [not {*tenants}.isdisjoint(one.tenants or ()) for one, _ in _pinning(desired)]
+    if sum(own) >= MAX_OF_TENANT or len(own) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
+        message = f"too many rollouts are under way, {sum(own)} of them yours; wait for an end"
         raise ChangeRefused("too_many_rollouts", message)
 
 
@@ -130,10 +168,13 @@ def _pinning(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
 
 
 def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None) -> bool:
-    """Return whether a write changes more than facts of a pinned record, or takes an app away."""
+    """Return whether a write changes more than facts of a pinned record, or takes what it needs."""
     before = desired.record(key)
     if key in pinned.change and with_facts(before, record) != record:
         return True
+    if record is None and isinstance(before, Secret):
+        after, _ = desired.after(pinned.change)
+        return any(key in after.secret_keys(app_id).values() for app_id in pinned.apps)
     needed = before or pinned.change.get(key)
     if not isinstance(needed, App) or needed.app_id not in pinned.needs:
         return False

@@ -17,7 +17,7 @@ from smartgw.api.changes.document import (
     read_document,
 )
 from smartgw.api.changes.rights import authorise, sees_past
-from smartgw.api.changes.rollouts import RolloutsApi
+from smartgw.api.changes.rollouts import RolloutsApi, at_once
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import (
@@ -176,12 +176,13 @@ class ApplyApi:
             action = action if rollout is None else "rollout.create"
             await self._audit.note_all(call.service, call.request_id, action, changed)
             changed = [{"record": one["record"], "action": one["action"]} for one in changed]
+        advice = [*_opened(committed), *await self._aside.run(self._advice, document)]
         return Reply(
             {
                 "generation": committed.generation,
                 "changed": changed,
                 "unchanged": len(document.wanted) - len(changed),
-                "advice": [*_opened(committed), *await self._aside.run(self._advice, document)],
+                "advice": advice if rollout is None else advice + at_once(committed),
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
             }

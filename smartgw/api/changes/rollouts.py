@@ -1,6 +1,7 @@
 """The API's operations that show and steer rollouts (contract 16.12, 16.15)."""
 
 import contextlib
+import re
 import time
 from functools import partial
 from typing import Any, Final
@@ -26,7 +27,7 @@ from smartgw.rollouts.core.strategy import Strategy
 from smartgw.rollouts.leader import advance
 from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
 from smartgw.rollouts.service import Rollouts
-from smartgw.rollouts.writes import check_room, next_id, opening, split, written_by
+from smartgw.rollouts.writes import check_order, check_room, next_id, opening, split, written_by
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangePlan, Committed, DurableState, StateUnavailable
 from smartgw.state.records import RecordKind, kind_of
@@ -34,6 +35,7 @@ from smartgw.state.tenants.ownership import tenants_of
 
 _NAMED: Final = 20
 """Records whose names a rollout keeps."""
+_GATEWAY: Final = re.compile(r"^\S+/\S+")
 _SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
 _MISSING = ResponseSpec(404, "There is no such rollout.", models.Error)
 _REFUSED = ResponseSpec(409, "That does not fit its state.", models.Error)
@@ -123,8 +125,6 @@ class RolloutsApi:
         need(call.service.rights, Right.ROLLOUT)
         durable, rollouts = self._parts()
         self._gateway.watch.report_now()  # it may not have told yet that it is drained
-        gateways = rollouts.hearing.present(time.monotonic())
-        _check_waves(strategy, gateways)
         least = max(strategy.approvals, self._gateway.settings.rollouts.approvals)
         strategy = strategy.model_copy(update={"approvals": least})
         made: Rollout | None = None
@@ -134,6 +134,10 @@ class RolloutsApi:
             made, (facts, rest) = None, split(desired, plan(desired))
             if not rest:
                 return facts
+            check_order(desired, facts, rest)
+            tenants = _tenants(desired, rest)
+            gateways = rollouts.hearing.present(tenants, time.monotonic())
+            _check_waves(strategy, gateways)
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
             made = Rollout(
@@ -144,12 +148,12 @@ class RolloutsApi:
                 author=call.service.subject,
                 request_id=call.request_id,
                 note=note,
-                tenants=_tenants(desired, rest),
+                tenants=tenants,
                 keys=tuple(keys[:_NAMED]),
                 records=len(keys),
             )
             if not call.sees(None):
-                check_room(desired, made.tenants or ())
+                check_room(desired, tenants or ())
             return {**facts, **opening(desired, made, rest)}
 
         with written_by():
@@ -165,7 +169,7 @@ class RolloutsApi:
         call.need()
         desired = self._parts()[0].desired
         seen = (one for one in rollouts_in(desired) if _sees(call, one))
-        return Reply({"rollouts": [_summary(one, desired) for one in seen]})
+        return Reply({"rollouts": [_summary(call, one, desired) for one in seen]})
 
     async def _show(self, call: Call) -> Reply:
         with contextlib.suppress(ApiError):
@@ -227,7 +231,7 @@ class RolloutsApi:
             for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
         ]
         return {
-            **_summary(rollout, durable.desired),
+            **_summary(call, rollout, durable.desired),
             "strategy": rollout.strategy.model_dump(),
             "approved_by": progress.approved_by,
             "leader": hearing.leader(time.monotonic()) if platform and not over else None,
@@ -242,7 +246,15 @@ class RolloutsApi:
         return durable, rollouts
 
 
-def _summary(rollout: Rollout, desired: Desired) -> dict[str, Any]:
+def at_once(committed: Committed) -> list[str]:
+    """Return a line for each record of a change whose facts do not wait for its rollout."""
+    facts, _ = split(committed.before, committed.change)
+    return [
+        f"{name_of(key)}: its facts are in force at once; an abort leaves them" for key in facts
+    ]
+
+
+def _summary(call: Call, rollout: Rollout, desired: Desired) -> dict[str, Any]:
     """Return a rollout as `RolloutSummary`."""
     progress = rollout.progress
     state, acts = progress.state, _NEXT.get(progress.state, [])
@@ -256,7 +268,7 @@ def _summary(rollout: Rollout, desired: Desired) -> dict[str, Any]:
         "wave": progress.wave,
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
-        "why": progress.why,
+        "why": progress.why if call.sees(None) else _GATEWAY.sub("a gateway", progress.why),
         "records": [*map(name_of, rollout.keys)],
         "record_count": rollout.records,
         "author": rollout.author,

@@ -93,6 +93,12 @@ class RolloutProgress(RolloutValue):
             raise ValueError("must have a share for each wave")
         return self
 
+    @property
+    def untried(self) -> bool:
+        """Whether it is paused although no gateway has the change: they have left or failed."""
+        answers = (member.answer for member in self.members.values())
+        return self.state is RolloutState.PAUSED and WaveAnswer.ACKED not in answers
+
     def share(self, gateway: str) -> int:
         """Return the percent of a gateway's callers that should have the change now."""
         if self.state.undone:

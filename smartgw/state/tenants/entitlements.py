@@ -7,6 +7,7 @@ import json
 from collections import Counter
 from typing import Any
 
+from smartgw.rollouts.writes import coming_apps
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import App, subject_of
@@ -48,7 +49,7 @@ class Entitlements:
         for name, count in (+added).items():
             tenant = desired.record(tenant_key(name))
             if isinstance(tenant, Tenant) and tenant.apps is not None:
-                has = self._apps_of(desired, name)
+                has = self._apps_of(desired, name) + coming_apps(desired, change, name)
                 if has + count > tenant.apps:
                     raise NotEntitled(tenant, f"may have {tenant.apps} apps, and has {has}")
         after = desired.after(change)[0] if ruled else desired

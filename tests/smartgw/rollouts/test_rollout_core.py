@@ -117,6 +117,13 @@ def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
     assert ("c/b" in led.rollout.progress.members) == stays
 
 
+def test_a_change_that_nobody_tries_is_not_promoted() -> None:
+    """16.12: its only gateway has ended."""
+    led = Led(promote_after=10)
+    led.at(1, "b", leaving=True)
+    assert [led.at(5, "ac"), led.at(20, "ac")] == ["paused", "paused"]
+
+
 def test_the_time_before_stands_for_the_old_rules() -> None:
     """16.13: once nobody has them. Errors of clients are not the rules' fault."""
     history, step = TrafficHistory(), TrafficCounts()
