@@ -47,6 +47,7 @@ from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
 from smartgw.readiness import Phase, Readiness, judge
 from smartgw.rollouts.service import Rollouts
+from smartgw.rollouts.writes import coming_apps
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
@@ -254,7 +255,7 @@ class SmartGateway:
         if settings.state.sources:
             self._watch.on_report.append(apart.report)
         elif self.durable is not None:
-            self.durable.checks += Entitlements().check, self._watch.check_readable
+            self.durable.checks += Entitlements(coming_apps).check, self._watch.check_readable
         if self._shared is not None:
             self.rollouts = Rollouts(self, self._data_plane, self.durable, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.

@@ -7,7 +7,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from smartgw.cli import CommandError, progress
-from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, Unreachable, ask_any, done, endpoints
+from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done, endpoints
 from smartgw.cli.layout import beside, duration, listing, show, tell
 from smartgw.cli.parser import argument, between
 
@@ -100,7 +100,8 @@ def begin(args: argparse.Namespace, applied: Shown, described: Iterable[str]) ->
         show((*described, ""))
     if not args.no_start and "start" in rollout["acts"]:
         by_itself = rollout["strategy"]["promote_after"] is not None
-        rollout = _follow(gateways, _ask(gateways, rollout["id"], "start"), to_the_end=by_itself)
+        rollout = _ask(gateways, rollout["id"], "start")
+        rollout = _follow(gateways, rollout, args.timeout, to_the_end=by_itself)
     tell({**applied, "rollout": rollout}, _lines(rollout), as_json=args.json)
     return int(_has_failed(rollout))
 
@@ -117,16 +118,23 @@ def _ask(gateways: Sequence[ApiEndpoint], rollout_id: str, act: str | None = Non
     return done(ask_any(gateways, "POST", f"{path}/{act}")[1])
 
 
-def _follow(gateways: Sequence[ApiEndpoint], rollout: Shown, *, to_the_end: bool) -> Shown:
-    answered_at = time.monotonic()
+def _follow(
+    gateways: Sequence[ApiEndpoint], rollout: Shown, most: int | None = None, *, to_the_end: bool
+) -> Shown:
+    """Wait for a rollout, at `most` some seconds. Raises CommandError."""
+    begun = answered_at = time.monotonic()
     try:
         while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
+            if most is not None and time.monotonic() > begun + most:
+                raise CommandError(
+                    f"after {most} s it goes on; see: smartgw rollout {rollout['id']}"
+                )
             answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
             time.sleep(_POLL_SECONDS)
             try:
                 rollout, answered_at = _ask(gateways, rollout["id"]), time.monotonic()
-            except Unreachable:
+            except CommandError:
                 if time.monotonic() > answered_at + _AWAY_SECONDS:
                     raise
     finally:

@@ -26,6 +26,7 @@ from smartgw.watch import ProblemWatch
 from smartgw.wiring import identity_of
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol import addresses
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
@@ -72,6 +73,10 @@ class Probes:
         self._gateway, self._own, self._tell = gateway, own, tell
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
+        # A gateway apart has only the public keys of its cluster.
+        self._keys = [*map(PublicKey.parse, gateway.settings.state.keys)]
+        if self._identity is not None:
+            self._keys.append(self._identity.public_key)
         self._nonce = ""
         self._told = ProbedGateway(self._name, -1, frozenset(), ())
         self._desired: Desired | None = None
@@ -120,8 +125,7 @@ class Probes:
             generation = report.generation
         nonces = [one for one in (nonce, *self._told.nonces) if end_of(one) > now][:MAX_GATEWAYS]
         keys = [key for some in self._gateway.view.keys.values() for key in some]
-        if self._identity is not None and self._identity.public_key not in keys:
-            keys.append(self._identity.public_key)
+        keys += [key for key in self._keys if key not in keys]
         told = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
         if told != self._told:
             self._told = told

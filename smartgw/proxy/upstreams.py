@@ -173,7 +173,8 @@ def known_as(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]
     """Return who counts as the caller for weights and rollouts (15.12), and its cookie if new."""
     known = vhost.policy.sticky
     if known is not None and exchange.consumer is None:
-        named, cookie = sticky.identity_of(known, exchange.request), None
+        named = sticky.identity_of(known, exchange.request)
+        cookie: bytes | None = None
         if named is None and known.by is StickyBy.COOKIE and not known.name:
             # It counts from this request on, which is the first that it is made for.
             named = cookie = _new_cookie(exchange) or secrets.token_urlsafe(12).encode()

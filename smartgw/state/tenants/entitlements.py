@@ -5,9 +5,9 @@ Lower bounds take nothing away. They apply to what is written next.
 
 import json
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
-from smartgw.rollouts.writes import coming_apps
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import App, subject_of
@@ -28,9 +28,10 @@ class NotEntitled(ChangeRefused):
 
 
 class Entitlements:
-    """`check` is a `durable.ChangeCheck`."""
+    """`check` is a `durable.ChangeCheck`. `coming` counts a tenant's new apps in rollouts."""
 
-    def __init__(self) -> None:
+    def __init__(self, coming: Callable[[Desired, StateChange, str], int]) -> None:
+        self._coming = coming
         self._counted = Desired()
         self._apps: Counter[str] = Counter()
 
@@ -49,7 +50,7 @@ class Entitlements:
         for name, count in (+added).items():
             tenant = desired.record(tenant_key(name))
             if isinstance(tenant, Tenant) and tenant.apps is not None:
-                has = self._apps_of(desired, name) + coming_apps(desired, change, name)
+                has = self._apps_of(desired, name) + self._coming(desired, change, name)
                 if has + count > tenant.apps:
                     raise NotEntitled(tenant, f"may have {tenant.apps} apps, and has {has}")
         after = desired.after(change)[0] if ruled else desired

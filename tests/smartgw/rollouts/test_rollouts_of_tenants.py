@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from tests.gateway import wait_until
+from smartgw.probes.core.nonce import PATH
+from tests.gateway import BASE_DOMAIN, wait_until
 from tests.rolling import STICKY, Rolling, marked, register, served
 from tests.smartgw.api import issuing
 from tests.tenanted import Platform, platform_of
@@ -80,12 +81,14 @@ def test_a_secret_of_new_rules_stays(platform: Platform) -> None:
 
 
 def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -> None:
-    """16.9, 16.11: those of others neither reach it nor count on it."""
+    """16.9, 16.11, 16.18: those of others neither reach it nor count on it. It answers probes."""
     (edge,) = platform.cluster.start(platform.apart("edge-1", "acme"))
     both = [edge, platform.gateway]
     wait_until(
         lambda: served(both, "shop") == [{"old"}] * 2 and platform.row("edge-1").get("version")
     )
+    nonce = platform.done("GET", f"probes/shop.{BASE_DOMAIN}/ticket")["nonce"]
+    assert b"c1/edge-1" in edge.ask(f"shop.{BASE_DOMAIN}", PATH + nonce).body
     foreign = Rolling(platform.gateway, MOST, rules={"hidden": marked("new")})
     assert "edge-1" not in str(foreign.reach("paused", "start"))
     own = Rolling(
