@@ -389,7 +389,7 @@ class Responder:
 
     def _write(self, sought: _Sought, query: Query) -> EncodedAnswer:
         dnssec = query.edns is not None and query.edns.dnssec_ok
-        self.odd += dnssec and isinstance(sought.zone, SignedZone)
+        self.odd += (dnssec or query.qtype == RRSIG) and isinstance(sought.zone, SignedZone)
         written, may_keep = write_for(
             self._catalog, sought.zone, sought.place, query.qname, query.qtype, dnssec
         )

@@ -44,6 +44,7 @@ from smartgw.nameserver import Nameserver
 from smartgw.routing.reserved import PROOF_LABEL
 from smartgw.state.zone_records import HEADS, head_key
 from smartgw.state.zones import Version
+from smartgw_dns.dnssec.delegations import keep_ds
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.names import text_of
@@ -464,6 +465,7 @@ class ZonesApi:
                 read.append(zone_of_file(text, origin, None if before is None else before.zone))
             zone, advice = read[0]
             if before is not None:
+                zone = keep_ds(self._writes.known().zones.catalog, before.zone, zone)
                 zone = following(before.zone, zone)
             return Plan(zone, None, advice)
 

@@ -71,6 +71,8 @@ def run(gateways: Sequence[ApiEndpoint], zone: str, path: str, args: argparse.Na
         show(_checked(found))
     else:
         _show_signing(found)
+        if found["state"] == "unsigned" and not found["own_parent"]:
+            show(["If you have given the registrar a DS that is not published yet, withdraw it."])
     return 1 if found.get("problems") else 0
 
 
@@ -90,6 +92,11 @@ def _show_signing(found: Mapping[str, Any]) -> None:
     if not found["keys"]:
         return
     *old, key = found["keys"]
+    if found["own_parent"] or found["state"] == "unsigning":
+        show([f"key tag: {key['key_tag']}", f"next: {found['next']}"])
+        return
+    if not key["wanted"]:
+        show(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
     # Not wrapped, because these are values to copy.
     print(
         "",

@@ -79,7 +79,9 @@ class ZoneKeys:
         before = version.record.signing
         if before is None:
             raise UnsafeStep("not_signed", "the zone has no key; sign it first")
-        if force and len(before.keys) > 1:
+        if force and len(before.keys) == 1:
+            raise UnsafeStep("not_rolling", "force ends a rollover, and none has begun")
+        if force:
             after = steps.hurry(replace(before, keys=before.keys[1:]), self._now())
         else:
             after = steps.roll(before, self._new_key(version))

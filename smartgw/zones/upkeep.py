@@ -88,7 +88,7 @@ class SigningUpkeep:
                     self._stepping[origin] = asyncio.create_task(self._step(origin), name="dnssec")
 
     async def _restore_ds(self) -> None:
-        """Look soon at the zones whose DS has left a parent of ours, such as by an import."""
+        """Look soon at the zones whose DS was deleted in a parent of ours."""
         self._written = False
         for number, zone in enumerate([*self.zones.values()], 1):
             if zone.signing.wanted is not None and self._keys.lacks_ds(zone.origin):

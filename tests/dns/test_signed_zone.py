@@ -106,6 +106,7 @@ def test_signatures_come_on_request_and_never_in_part() -> None:
         ("a NSEC z. A", "dnssec_records"),
         ("@ DNSKEY 257 3 13 AAAA", "dnssec_records"),
         (f"a DS 1 13 2 {'ab' * 32}", "ds_without_ns"),
+        ("a NSAP-PTR A.z.", "obsolete_type"),
         ("* NS ns.elsewhere.", "wildcard_ns"),
         ("a 2592001 TXT x", "outlives_signatures"),
     ],

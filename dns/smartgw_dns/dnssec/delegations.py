@@ -4,10 +4,13 @@ A signed zone denies every zone below it that it does not delegate. So resolvers
 answers of such a zone for forged.
 """
 
+from collections.abc import Iterator
+
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signer import ds_of
 from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.zones.catalog import DS, Catalog
+from smartgw_dns.zones.edits import Change, apply
 from smartgw_dns.zones.names import ROOT, parent, text_of
 from smartgw_dns.zones.zone import NS, Fit, Zone
 
@@ -50,8 +53,23 @@ def check_delegation(above: Zone, child: Zone) -> None:
 
 def check_children(catalog: Catalog, zone: Zone) -> None:
     """Check that a version of a signed zone delegates our zones below it. Raises UnsafeStep."""
+    for child in _children(catalog, zone):
+        check_delegation(zone, child)
+
+
+def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
+    """Return an imported zone with the present DS records of our signed zones below it."""
+    changes = []
+    for key, entry in imported.entries.items():
+        old = before.entries.get(key) if entry.get(NS) and key != imported.origin else None
+        if old is not None and isinstance(catalog.zones.get(key), SignedZone):
+            changes.append(Change(key, DS, old.get(DS)))
+    return apply(imported, changes) if changes else imported
+
+
+def _children(catalog: Catalog, zone: Zone) -> Iterator[Zone]:
     for child in catalog:
         if child.known and child.origin != zone.origin and child.origin.endswith(zone.origin):
             above = catalog.find(parent(child.origin), 0)
             if above is not None and above.origin == zone.origin:
-                check_delegation(zone, child)
+                yield child

@@ -39,6 +39,8 @@ _LONGEST_TTL: Final = 30 * DAY
 _LONGEST_EXPIRE: Final = 366 * DAY
 _MADE: Final = frozenset({RRSIG, NSEC, 50, 51})  # with NSEC3 and NSEC3PARAM
 _MADE_AT_APEX: Final = _MADE | {DNSKEY, CDS, CDNSKEY}
+_OBSOLETE: Final = frozenset({3, 4, 7, 8, 9, 14, 23, 24, 30, 38})
+"""Types with names in their rdata that validators put in lower case, and dnspython may not."""
 _DELETE: Final = {CDS: bytes(5), CDNSKEY: b"\0\0\3\0\0"}  # RFC 8078 4
 
 
@@ -59,7 +61,7 @@ class SignedZone(Zone):
         if rrsets and rdtype == NSEC:
             return self.nsec(place.key)
         if rrsets and rdtype == RRSIG:
-            return self.signatures(place.key, rrsets[0])
+            return self.signatures(place.key, self.nsec(place.key))
         return place.entry.get(rdtype)
 
     def published(self, key: bytes) -> Iterator[RRset]:
@@ -159,6 +161,8 @@ def check_signable(zone: Zone, keys: Iterable[bytes] | None = None) -> int:
 def _refusal(entry: Entry, rrset: RRset, *, at_apex: bool) -> Why | None:
     if rrset.rdtype in (_MADE_AT_APEX if at_apex else _MADE):
         return Why.DNSSEC_RECORDS
+    if rrset.rdtype in _OBSOLETE:
+        return Why.OBSOLETE_TYPE
     if rrset.rdtype == DS and (at_apex or not entry.get(NS)):
         return Why.DS_WITHOUT_NS
     if rrset.rdtype == NS and entry.owner.startswith(ASTERISK):

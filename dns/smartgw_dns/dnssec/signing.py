@@ -254,7 +254,7 @@ def next_step(signing: Signing, now: float, *, own_parent: bool) -> str:
     *old, new = signing.keys
     leaving = signing.keys if signing.ending else old
     if not signing.ending and not new.offered:
-        when = f"{signing.ttl} s after all name servers have the key"
+        when = f"{signing.ttl} s after all name servers have the key (smartgw zones check)"
         if new.known_at is not None:
             when = f"at {utc_text(new.known_at)}"
         who = "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"

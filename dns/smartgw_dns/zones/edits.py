@@ -40,6 +40,7 @@ class Why(Enum):
     ZONE_TOO_LARGE = "zone_too_large"
     DNSSEC_RECORDS = "dnssec_records"
     DS_WITHOUT_NS = "ds_without_ns"
+    OBSOLETE_TYPE = "obsolete_type"
     WILDCARD_NS = "wildcard_ns"
     OUTLIVES_SIGNATURES = "outlives_signatures"
 
@@ -63,6 +64,7 @@ _WORDS = {
     Why.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
     "makes those of a signed zone",
     Why.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
+    Why.OBSOLETE_TYPE: "has records of an obsolete type, such as MB, which cannot be signed",
     Why.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
     Why.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is too "
     "long for a signed zone",

@@ -15,6 +15,7 @@ from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import Unreadable, decode, encode, key_of
 from smartgw.state.vault import make_vault
 from smartgw.zones import upkeep
+from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signing import DAY
 from tests.dns.zones import wire
 from tests.smartgw.api.fakes import FakeGateway
@@ -67,7 +68,10 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
 
     assert "next: The gateways set the DS" in await zones("sign a.z")
     assert await zones("show z --type DS") == "no such records"
+    await zones("export z -o parent")
     await reach("anchored")
+    assert "is so already" in await zones("import parent")
+    assert "none has begun" in await zones("roll a.z --force", 1)
     assert "anchored" in await zones("list")
     for line in ("unsign a.z", "delete a.z", "delete a.z --dry-run"):
         assert "--when-safe" in await zones(line, 1)
@@ -82,6 +86,24 @@ async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -
     assert "CDS 0 0 0 00" in await zones("export a.z --signed")
     await reach(None)
     assert await zones("show z --type DS") == "no such records"
+
+
+async def test_a_registrar_gets_the_ds_in_time(
+    zones: Run, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """8.10: a warning stands above the DS until it may be set."""
+
+    async def without_ds(origin: bytes) -> dict[str, DnsAnswer]:
+        return {"ns.parent": DnsAnswer()}
+
+    monkeypatch.setattr(gateway.dns.keys.survey, "parent", without_ds)
+    assert "z. IN DS" in (await zones("sign z")).partition("Do NOT")[2]
+    await zones("sign z --force")
+    await until(lambda: getattr(gateway.dns.keys.signing(wire("z.")), "wanted", None))
+    shown = await zones("sign z")
+    assert "at the registrar now" in shown
+    assert "Do NOT" not in shown
+    assert "may still publish" in await zones("unsign z", 1)
 
 
 async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
