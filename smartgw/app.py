@@ -57,6 +57,7 @@ from smartgw.state.shared import FollowedState, SharedState, reserved
 from smartgw.state.state import DiscoveryState, lag_families, lagging
 from smartgw.state.store import Store
 from smartgw.state.tenants.entitlements import Entitlements
+from smartgw.state.tenants.ownership import note_tenants
 from smartgw.state.vault import make_vault
 from smartgw.status import Facts, families, sections
 from smartgw.telemetry.counters import Counters, exported
@@ -256,6 +257,7 @@ class SmartGateway:
             self._watch.on_report.append(apart.report)
         elif self.durable is not None:
             self.durable.checks += Entitlements(coming_apps).check, self._watch.check_readable
+            self.durable.checks.append(note_tenants)
         if self._shared is not None:
             self.rollouts = Rollouts(self, self._data_plane, self.durable, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.

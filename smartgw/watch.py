@@ -247,16 +247,22 @@ class ProblemWatch:
         check_readable(desired, change, self.sharing())
 
     async def answers(
-        self, generation: int, seconds: float, earlier: Collection[int] = ()
+        self,
+        generation: int,
+        seconds: float,
+        earlier: Collection[int] = (),
+        tenants: Collection[str | None] = (),
     ) -> GatewayAnswers:
         """Wait until all gateways have answered a generation, at most `seconds` (16.4).
 
-        See `answers_to` for `earlier`.
+        See `answers_to` for `earlier`. If the change is known to be that of some `tenants`, the
+        gateways apart of others do not count.
         """
         acceptance = self._gateway.acceptance
 
         def so_far() -> GatewayAnswers:
-            return answers_to(generation, acceptance.desired.lift, self.sharing(), earlier)
+            concerned = (pair for pair in self.sharing() if pair[0].gets(tenants))
+            return answers_to(generation, acceptance.desired.lift, concerned, earlier)
 
         asked = generation <= max(self._awaited, default=0)
         self._awaited.append(generation)

@@ -3,14 +3,13 @@
 They stay as the cluster has signed them, so whoever can write the disk cannot change them.
 """
 
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from smartgw.apart.taken import Addressee, TakenBundle
 from smartgw.bundles.bundle import DIFFERENCE, HighestSeen
-from smartgw.bundles.signed import SnapshotRefused
+from smartgw.bundles.signed import signer_of
 from smartgw.state.disk import BundleWriter
 
 _MOST_DIFFERENCES: Final = 500
@@ -28,6 +27,7 @@ class KeptBundle(BundleWriter[TakenBundle]):
         # Replaced as a whole, so that the thread that writes sees files and mark of one moment.
         self._wanted: tuple[tuple[bytes, ...], HighestSeen] = (), HighestSeen()
         self._written: tuple[bytes, ...] = ()
+        self._rotated = False
 
     @property
     def seen(self) -> HighestSeen:
@@ -37,6 +37,8 @@ class KeptBundle(BundleWriter[TakenBundle]):
     @property
     def full(self) -> bool:
         """Whether a whole bundle should replace the differences."""
+        if self._rotated:
+            return True  # the key before will be taken out of the settings
         differences = self._wanted[0][1:]
         return len(differences) >= _MOST_DIFFERENCES or sum(map(len, differences)) > _MOST_BYTES
 
@@ -47,7 +49,7 @@ class KeptBundle(BundleWriter[TakenBundle]):
             files = (data,)
         elif taken.seen.version != before.version:
             files = (*files, data)
-        self._wanted = files, taken.seen
+        self._wanted, self._rotated = (files, taken.seen), signer_of(data) != signer_of(files[0])
         self.mark_dirty()
 
     def read(self) -> TakenBundle | None:
@@ -56,11 +58,9 @@ class KeptBundle(BundleWriter[TakenBundle]):
 
     def _decode(self, bundle: bytes, differences: bytes, seen: HighestSeen) -> TakenBundle:
         taken, files = TakenBundle().then(bundle, self._addressee, HighestSeen()), [bundle]
-        # A crash may have cut the last one, which was not acknowledged.
-        with contextlib.suppress(SnapshotRefused):
-            for data in DIFFERENCE.split(differences):
-                taken = taken.then(data, self._addressee, taken.seen)
-                files.append(data)
+        for data in DIFFERENCE.split(differences):
+            taken = taken.then(data, self._addressee, taken.seen)
+            files.append(data)
         assert taken.head is not None
         # Changes of other tenants raise the generation, and leave no file.
         if taken.head.version != seen.version:

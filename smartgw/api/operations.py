@@ -87,6 +87,7 @@ class Operation:
         takes: media types of a request body without a model, which has at most `most` bytes.
         metered: the operation charges its callers itself (contract 8.5).
         right, about: see `needs` and `concerns`.
+        dry_runs: a body with `dry_run` needs `read` instead. The operation must use `Call.need`.
     """
 
     name: str
@@ -106,6 +107,7 @@ class Operation:
     metered: bool = False
     right: Right | None = None
     about: About | None = None
+    dry_runs: bool = False
 
     @property
     def needs(self) -> Right:
@@ -260,7 +262,7 @@ class AccessGuard:
     async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the rights of a caller do not cover an operation."""
         rights, about = caller.rights, operation.concerns
-        if about is None:
+        if about is None or (operation.dry_runs and Right.READ in rights.may):
             return
         if rights.tenants is None or about is About.PLATFORM:
             allow(rights, operation.needs, None)

@@ -56,7 +56,7 @@ class Form:
     _head: re.Pattern[bytes] = field(init=False)
 
     def __post_init__(self) -> None:
-        pattern = rb" ([1-9][0-9]{0,5}) ([0-9a-f]{16}) ([1-9][0-9]{0,9}) ([A-Za-z0-9_-]{86})\n"
+        pattern = rb" ([1-9][0-9]{0,5}) ([0-9a-f]{16}) ([1-9][0-9]{0,19}) ([A-Za-z0-9_-]{86})\n"
         object.__setattr__(self, "_head", re.compile(re.escape(self.magic) + pattern))
 
     def seal(self, body: bytes, identity: Identity) -> bytes:
@@ -88,11 +88,16 @@ class Form:
         return self._parts(data)[1]
 
     def split(self, data: bytes) -> Iterator[bytes]:
-        """Yield the files that were appended to each other. A crash may have cut the last one."""
-        start = 0
+        """Yield the files that were appended to each other, without a last one that a crash cut.
+
+        A power cut may leave zeros in its place. Other damage is for `body` to find.
+        """
+        data, start = data.rstrip(b"\0"), 0
         while start < len(data):
             head = self._head.match(data, start)
-            end = len(data) if head is None else head.end() + int(head[3])
+            end = len(data) + 1 if head is None else head.end() + int(head[3])
+            if end > len(data) and data.find(b"\n%b " % self.magic, start) < 0:
+                return
             yield data[start:end]
             start = end
 
@@ -124,3 +129,8 @@ class Form:
 def malformed(error: ValueError) -> SnapshotRefused:
     """Return the refusal of an invalid body."""
     return SnapshotRefused(FileFault.MALFORMED, ascii(str(error)[:200])[1:-1])
+
+
+def signer_of(data: bytes) -> bytes:
+    """Return the id of the key that has signed a valid file."""
+    return data[:_MAX_HEAD].split()[2]

@@ -20,7 +20,7 @@ from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.problems.report import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.records import subject_of
-from smartgw.state.rule_records import ruled_app
+from smartgw.state.rule_records import RULES, RulesHead, ruled_app
 from smartgw.state.vault import Vault, make_vault, sealed_by
 from smartgw.state.view import OnChange
 from smartgw.tenants.records import SECRETS, Secret
@@ -266,14 +266,20 @@ class Acceptance:
 
 
 def _locked(wanted: Desired, vault: Vault | None) -> Iterator[ReportedRefusal]:
-    """Yield the secrets whose key this gateway lacks. Rules that name one let no request pass."""
-    ours = () if vault is None else (vault.key_id, vault.second)
-    for stored in filter(None, map(wanted.stored, wanted.checksums.keys_in(SECRETS))):
-        if isinstance(secret := stored.record, Secret) and sealed_by(secret.sealed) not in ours:
+    """Yield the rules that name a secret whose key this gateway lacks. They let no request pass."""
+    ours, checksums = () if vault is None else (vault.key_id, vault.second), wanted.checksums
+    locked = {
+        stored.record.key: stored.revision
+        for stored in filter(None, map(wanted.stored, checksums.keys_in(SECRETS)))
+        if isinstance(stored.record, Secret) and sealed_by(stored.record.sealed) not in ours
+    }
+    for rules in filter(None, map(wanted.stored, checksums.keys_in(RULES) if locked else ())):
+        assert isinstance(rules.record, RulesHead)
+        for key in sorted(locked.keys() & wanted.secret_keys(rules.record.app_id).values()):
             yield ReportedRefusal(
-                generation=stored.revision + wanted.lift,
+                generation=max(locked[key], rules.revision) + wanted.lift,
                 reason=NackReason.LOCKED_SECRET,
-                detail=f"{subject_of(secret.key)}: name the same vault.key_file at all gateways",
+                detail=f"{subject_of(key)}: name the same vault.key_file at all gateways",
             )
 
 

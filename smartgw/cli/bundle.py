@@ -2,9 +2,8 @@
 
 import argparse
 import json
-import os
+import tempfile
 from collections.abc import Iterator, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -36,7 +35,7 @@ needs no gateway, and neither does diff with two files.
 examples:
   smartgw bundle make monday.bundle
   smartgw bundle make edge-1.bundle --gateway edge-1
-  smartgw bundle check monday.bundle --cluster eu-1
+  smartgw bundle check monday.bundle --key ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo
   smartgw bundle diff monday.bundle              what has changed since
   smartgw bundle diff monday.bundle friday.bundle
 """
@@ -50,9 +49,15 @@ def run(args: argparse.Namespace) -> int:
 def _make(args: argparse.Namespace) -> int:
     data = _fetch(args, args.gateway)
     head = _parsed(data, "the gateway's answer").head
+    if args.file.exists() and not args.file.is_file():
+        raise CommandError(f"{args.file}: is no file; name a new one")
     try:
-        with open(args.file, "wb", opener=partial(os.open, mode=0o600)) as file:
-            file.write(data)
+        # Beside it first, so that a full disk leaves the export before.
+        with tempfile.TemporaryDirectory(dir=args.file.parent) as folder:
+            fresh = Path(folder, "bundle")
+            fresh.touch(0o600)
+            fresh.write_bytes(data)
+            fresh.replace(args.file)
     except OSError as error:
         raise CommandError(f"{args.file}: cannot be written ({error.strerror})") from None
     tell(head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)], as_json=args.json)
@@ -80,7 +85,7 @@ def _check(args: argparse.Namespace) -> int:
     assert taken.head is not None
     signed = "signed by this key" if args.key else "but its signature is NOT checked without --key"
     tell(
-        {"verdict": "ack", "reason": None, "verified": bool(args.key), **taken.head.members()},
+        {"verdict": "ack" if args.key else "unverified", "reason": None, **taken.head.members()},
         [f"{args.file}: valid, {signed}", *_facts(taken.head)],
         as_json=args.json,
     )

@@ -31,6 +31,7 @@ def run(args: argparse.Namespace) -> int:
     if args.action != "list":
         return gateways_apart.run(args)
     found = done(ask_any(endpoints(args), "GET", "/api/v3/gateways")[1])
+    found["unheard"] = gateways_apart.unheard(endpoints(args), found["gateways"])
     tell(found, _lines(found), as_json=args.json)
     return 1 if any(one["degraded"] for one in found["gateways"]) else 0
 
@@ -48,7 +49,9 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     if rows:
         yield f"the state is at generation {found['generation']}"
     heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE")
-    yield from listing(heads, rows, "this gateway has no shared state", len(rows))
+    yield from listing(heads, rows, "no gateway with a shared state reports", len(rows))
+    for name in found["unheard"]:
+        yield f"{name} is registered to stand apart, and does not report"
     for name, one in gateways.items():
         if tenants := one.get("tenants"):
             yield f"{name} stands apart, for {', '.join(tenants)}"

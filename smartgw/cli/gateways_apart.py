@@ -10,12 +10,14 @@ from smartgw.cli.endpoint import ApiEndpoint, action, ask_any, done, endpoints, 
 from smartgw.cli.layout import listing, tell
 from smartgw.cli.parser import Argument, argument
 
+_REGISTERED = "/api/v3/gateways-apart"
+
 
 def run(args: argparse.Namespace) -> int:
     """Run one of `ACTIONS`."""
     gateways = endpoints(args)
     if args.action == "apart":
-        found = listed(gateways, "/api/v3/gateways-apart", "gateways")
+        found = listed(gateways, _REGISTERED, "gateways")
         tell(found, _table(found["gateways"]), as_json=args.json)
         return 0
     path = f"/api/v3/gateways/{quote(args.gateway, safe='')}"
@@ -46,6 +48,15 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
+def unheard(gateways: Sequence[ApiEndpoint], reporting: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the gateways apart that are registered, and not among those that report."""
+    try:
+        registered = listed(gateways, _REGISTERED, "gateways")["gateways"]
+    except CommandError:
+        return []  # without the state, the reports are all the more needed
+    return sorted({one["gateway"] for one in registered} - {one["gateway"] for one in reporting})
+
+
 def _named(args: argparse.Namespace) -> dict[str, object]:
     named: dict[str, object] = {"tenants": args.tenant} if args.tenant else {}
     if args.cert_sha256 is not None:
@@ -57,8 +68,9 @@ def _named(args: argparse.Namespace) -> dict[str, object]:
 def _settings(made: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
     yield from (made["token"], "")
-    yield "This token is shown once. Put it into a file that only the gateway can read,"
-    yield from ("and add to the gateway's settings:", "")
+    yield "This token is shown once. Put it into a file that only the gateway can read."
+    yield "The gateway needs base_domains, host_networks, [bus] and [trust] as the others"
+    yield from ("of its cluster have them, and these settings:", "")
     yield from (f'cluster = "{made["cluster"]}"', f'gateway = "{made["gateway"]}"', "")
     yield from ("[state]", f'from = ["{url}"]', f'keys = ["{made["key"]}"]')
     yield from ('token_file = "/etc/smartgw/gateway.token"', 'dir = "/var/lib/smartgw"')

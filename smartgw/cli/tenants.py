@@ -22,7 +22,7 @@ examples:
 """
 ARGUMENTS = GATEWAY
 _PATH: Final = "/api/v3/tenants"
-_MEMBERS: Final = ("apps", "routes", "plugins")
+_MEMBERS: Final = ("apps", "routes", "hostnames", "plugins")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -48,7 +48,7 @@ def run(args: argparse.Namespace) -> int:
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [(one["tenant"], *(_shown(one[name]) for name in _MEMBERS)) for one in tenants]
     nothing = "no tenant has bounds; smartgw tenants set TENANT --apps 10"
-    return listing(("TENANT", "APPS", "ROUTES", "PLUGINS"), rows, nothing)
+    return listing(("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS"), rows, nothing)
 
 
 def _shown(bound: int | list[str] | None) -> str:
@@ -74,6 +74,13 @@ ACTIONS = {
         _TENANT,
         argument("--apps", metavar="N", type=_number, help="how many apps, or any", **_KEPT),
         argument("--routes", metavar="N", type=_number, help="routes of each app, or any", **_KEPT),
+        argument(
+            "--hostnames",
+            metavar="N",
+            type=_number,
+            help="those of each app without a proof, or any",
+            **_KEPT,
+        ),
         argument("--plugins", metavar="A,B", type=_names, help="which, or any, or none", **_KEPT),
     ),
     "remove": action("delete the record of a tenant that has no apps", _TENANT),

@@ -3,7 +3,7 @@
 A gateway reports each new problem at once, and everything every ten seconds.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final
 
@@ -208,6 +208,10 @@ class GatewayReport(Reported):
         """`cluster/gateway`."""
         return f"{self.cluster}/{self.gateway}"
 
+    def gets(self, tenants: Collection[str | None]) -> bool:
+        """Return whether it may get records of these tenants. None, or no tenant, concerns all."""
+        return not (self.tenants and tenants) or not {None, *self.tenants}.isdisjoint(tenants)
+
     def answered(self, lift: int) -> int | None:
         """See `StateReport.answered`. Older versions tell a revision, to which `lift` is added."""
         if self.state is not None:
@@ -219,18 +223,25 @@ class GatewayReport(Reported):
         return signed(CONTEXT, self.as_json(), identity)
 
     def as_apart(self, scope: BundleScope, bucket: str) -> "GatewayReport":
-        """Return what is believed of a gateway apart: nothing by which others would act."""
-        known = {"cluster": scope.cluster, "gateway": scope.gateway, "tenants": scope.tenants}
-        state = self.state and self.state.model_copy(update={"lift": 0})
-        silenced = {
-            "places": (),
-            "idle": (),
-            "tunnelled": 0,
-            "awaits": 0,
-            "leads": False,
-            "nonce": "",
-        }
-        return self.model_copy(update={**known, **silenced, "bucket": bucket, "state": state})
+        """Return what is believed of a gateway apart: only what it says of itself.
+
+        A tenant may run it. So its problems, which advise operators, stay with it too.
+        """
+        return GatewayReport(
+            gateway=scope.gateway,
+            cluster=scope.cluster,
+            tenants=scope.tenants,
+            bucket=bucket,
+            version=self.version,
+            revision=self.revision,
+            mode=self.mode,
+            leaving=self.leaving,
+            drained=self.drained,
+            problems=(),
+            reads=self.reads,
+            state=self.state and self.state.model_copy(update={"lift": 0}),
+            rollouts=self.rollouts,
+        )
 
     def as_json(self) -> bytes:
         """Return the report. Problems are left out from the end until it fits."""

@@ -76,7 +76,7 @@ SEED, _FRESH_SEED = "identity.seed", "identity.new"
 _REMEDIES = {
     FileFault.ROLLED_BACK: "to go back on purpose remove the file named {generation} first",
     FileFault.FOREIGN_KEY: "a new identity cannot vouch for the old one's files: expected after a "
-    "change of identity.seed_file",
+    "change of identity.seed_file or state.keys",
     FileFault.FOREIGN_CLUSTER: "give each cluster a state.dir of its own",
     FileFault.FOREIGN_SCOPE: "give each gateway a state.dir of its own",
 }
@@ -403,7 +403,7 @@ class SnapshotWriter(ABC, Generic[T]):
         self._took = 0.0
         self._written_at: float | None = None
         self._one_write = threading.Lock()
-        self._stopped = False
+        self._stopped = self._closed = False
         self._whole: Callable[[], bool] = lambda: False
         self._task: asyncio.Task[None] | None = None
 
@@ -441,7 +441,13 @@ class SnapshotWriter(ABC, Generic[T]):
             await end(self._task)
             if self._dirty and self._whole():
                 await self._write()
-        self.folder.close()
+        await asyncio.to_thread(self._close)
+
+    def _close(self) -> None:
+        # A thread goes on writing after its task was cancelled.
+        with self._one_write:
+            self._closed = True
+            self.folder.close()
 
     def status(self) -> dict[str, Any]:
         """Return the section of the status. Ages are in seconds."""
@@ -483,7 +489,8 @@ class SnapshotWriter(ABC, Generic[T]):
 
     def _in_thread(self, write: Callable[[float], None], wall: float) -> None:
         with self._one_write:
-            write(wall)
+            if not self._closed:
+                write(wall)
 
     def _failed(self, error: OSError | KeyFileError) -> None:
         reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -514,18 +521,13 @@ class BundleWriter(SnapshotWriter[T]):
         """Wait until the present state is on disk. Raises OSError."""
         while self._whole() and not self._stopped:
             try:
-                return await asyncio.to_thread(self._in_thread, self._keep_own, self._wall())
+                return await asyncio.to_thread(self._in_thread, self.keep, self._wall())
             except (OSError, KeyFileError) as error:
                 if not isinstance(error, BlockingIOError) or time.monotonic() > self._patient_until:
                     self.mark_dirty()
                     self._failed(error)
                     raise OSError(self.fault) from None
             await asyncio.sleep(0.1)
-
-    def _keep_own(self, wall: float) -> None:
-        # After a handover the lock is the next process's to take.
-        if not self._stopped:
-            self.keep(wall)
 
     def missing(self) -> str:
         """Return why there is no valid file, in one line."""

@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from smartgw.state.desired import Desired, StateChange, Stored
@@ -27,6 +27,7 @@ class Authorship:
         gateway: where it was made, as `cluster/gateway`.
         generation: that of its last change so far, 0 before any.
         standing: the generations of the records that were already as it wants them.
+        tenants: whose records it has written. None among them stands for the platform.
         ended: the call is over. Tasks that it has started write in nobody's name.
     """
 
@@ -37,6 +38,7 @@ class Authorship:
     generation: int = 0
     standing: frozenset[int] = frozenset()
     ended: bool = False
+    tenants: set[str | None] = field(default_factory=set)
 
 
 AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)

@@ -8,7 +8,6 @@ version counts. Each later one has the records that have changed.
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -108,11 +107,9 @@ def _read_bundle(data: bytes, changes: bytes, cluster: str, key: PublicKey) -> D
         raise SnapshotRefused(FileFault.FOREIGN_SCOPE, "has only some tenants")
     bundle.head.check_sums(Checksums().changed(bundle.values))
     kept: Decisions | None = None
-    # A crash may have cut the last entry, which nobody was told of. `seen` shows a larger loss.
-    with suppress(SnapshotRefused):
-        for entry in ENTRY.split(changes):
-            before = Desired() if kept is None else kept.desired
-            kept = _applied(before, ENTRY.body(entry, key), bundle.values, cluster)
+    for entry in ENTRY.split(changes):
+        before = Desired() if kept is None else kept.desired
+        kept = _applied(before, ENTRY.body(entry, key), bundle.values, cluster)
     if kept is not None:
         return kept
     draft, head = Draft(Desired()), bundle.head
@@ -204,9 +201,9 @@ class LastDesired(BundleWriter[Decisions]):
         identity = files.identity()
         if before is None or self._room < 0 or desired.generation < before.generation:
             bundle = bundle_of(desired, self._scope, wall, identity)
-            files.replace(bundle, _entry(desired, None, stamp, identity))
             if desired.generation < files.seen().generation:
                 files.mark(HighestSeen(desired.generation), wall)  # the bucket is the one source
+            files.replace(bundle, _entry(desired, None, stamp, identity))
             self._room = max(len(bundle), _LEAST_ROOM)
         else:
             entry = _entry(desired, before, stamp, identity)

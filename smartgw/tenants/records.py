@@ -29,12 +29,14 @@ class Tenant:
         apps: the number of its apps.
         routes: the number of routes of each app.
         plugins: the sorted names of the plugins that its rules may use.
+        hostnames: the number of hostnames that each app has without a proof.
     """
 
     tenant: str
     apps: int | None = None
     routes: int | None = None
     plugins: tuple[str, ...] | None = None
+    hostnames: int | None = None
 
     @property
     def key(self) -> str:
@@ -112,12 +114,12 @@ def gateway_key(gateway: str) -> str:
 def read_tenant(members: Mapping[str, Any]) -> Tenant:
     """Parse the stored members of a tenant. Raises ValueError."""
     _check_members(members, Tenant)
-    apps, routes = (
+    apps, routes, hostnames = (
         None if members[name] is None else _number(members, name, BOUNDS)
-        for name in ("apps", "routes")
+        for name in ("apps", "routes", "hostnames")
     )
     plugins = None if members["plugins"] is None else _ids(members, "plugins")
-    return Tenant(check_id("tenant", members["tenant"]), apps, routes, plugins)
+    return Tenant(check_id("tenant", members["tenant"]), apps, routes, plugins, hostnames)
 
 
 def read_secret(members: Mapping[str, Any]) -> Secret:

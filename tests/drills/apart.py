@@ -11,7 +11,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -57,15 +57,29 @@ def received(gateway: Gateway) -> int:
     return int(json.loads(gateway.internal("/api/v3/status")[1])["shared"]["received_bytes"])
 
 
+def patiently(condition: Callable[[], bool], what: str) -> None:
+    """Wait for long work, without keeping a gateway from it."""
+
+    def after_a_while() -> bool:
+        time.sleep(1)
+        return condition()
+
+    begun = time.monotonic()
+    wait_until(after_a_while, 600, what)
+    print(f"{what} after {time.monotonic() - begun:.0f} s", flush=True)
+
+
 def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str, bool]:
     cluster = platform.cluster
     host, _ = (cluster.host(app=f"{name}-0") for name in (OWN, FOREIGN))
+    platform.gateway.kill()
     fill(cluster, chain(apps(OWN, count), apps(FOREIGN, 1_000)))
-    wait_until(lambda: platform.call("GET", f"apps/{FOREIGN}-999").status == 200, 600)
+    platform.gateway.spawn()
+    patiently(platform.gateway.ready, "the source has read the bucket")
     edge = platform.apart("edge-1", OWN, bus={"nkey_seed_file": str(seed)})
     cluster.gateways.append(edge)
     edge.spawn()
-    wait_until(lambda: edge.ready() and platform.row("edge-1").get("status") == "acked", 600)
+    patiently(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
     wait_until(lambda: edge.ask(host.hostname).status == 200)
     whole, asked, seconds, sizes = received(edge), Asked(edge), [], []
     for number in range(1, changes + 1):

@@ -69,6 +69,7 @@ APPLY = Operation(
     takes=("application/json", "application/toml"),
     most=MAX_BYTES,
     about=About.TENANTS,
+    dry_runs=True,
 )
 ROLL_BACK = Operation(
     "roll_back",
@@ -82,6 +83,7 @@ ROLL_BACK = Operation(
     (_STORED, ResponseSpec(404, "No such change is kept.", models.Error), _REFUSED, _AWAY),
     body=RollbackWrite,
     about=About.TENANTS,
+    dry_runs=True,
 )
 
 
@@ -141,7 +143,7 @@ class ApplyApi:
             await self._deletions.prepare(durable.desired)
 
         def plan(desired: Desired) -> StateChange:
-            authorise(call, document, desired)
+            authorise(call, document, desired, dry_run=body.dry_run)
             check(desired)
             change = document.plan(desired)
             self._deletions.check(desired, change)

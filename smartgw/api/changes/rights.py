@@ -5,17 +5,20 @@ from dataclasses import replace
 
 from smartgw.api.changes.document import ChangeDocument
 from smartgw.api.operations import Call
-from smartgw.api.rights import check_deployments, tenant_named, unknown
+from smartgw.api.rights import check_deployments, need, tenant_named, unknown
+from smartgw.callers.rights import Right
 from smartgw.changes.history import PastRecord
 from smartgw.state.desired import Desired
 from smartgw.state.records import App, app_key, app_of_key
 from smartgw.state.rule_records import ruled_app
 
 
-def authorise(call: Call, document: ChangeDocument, desired: Desired) -> None:
+def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
     """Raise ApiError unless a caller may make a change. Apps without a tenant become its own."""
-    rights = call.service.rights
+    # A dry run shows the present records, and changes none.
+    rights, right = call.service.rights, Right.READ if dry_run else Right.WRITE
     if rights.tenants is None:
+        need(rights, right)
         return
     apps = {
         key: replace(app, tenant=tenant_named(rights, app.tenant))
@@ -33,7 +36,7 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired) -> None:
                 del document.wanted[key]  # to delete what is missing is no fault
             elif not is_new:
                 raise unknown("app", app_id)
-    call.need()
+    need(rights, right)
     after = desired.after(apps)[0]
     for app in apps.values():
         check_deployments(rights, desired, after, app)

@@ -51,7 +51,9 @@ class Waits:
             reply = replace(reply, fields={**reply.fields, GENERATION_FIELD: str(generation)})
             if not seconds:
                 return reply
-            answers = await self._gateway.watch.answers(generation, seconds, by.standing)
+            answers = await self._gateway.watch.answers(
+                generation, seconds, by.standing, by.tenants
+            )
             if not call.sees(None):
                 reports = self._gateway.watch.sharing()
                 others = {one.name for one, _ in reports if not all(map(call.sees, one.tenants))}
@@ -64,7 +66,7 @@ class Waits:
         """Write the end of a change at each gateway to the audit log (16.17)."""
 
         async def note_end(seconds: float) -> None:
-            answers = await self._gateway.watch.answers(by.generation, seconds)
+            answers = await self._gateway.watch.answers(by.generation, seconds, (), by.tenants)
             told = {"request_id": by.request_id, "generation": by.generation}
             self._audit.event("change.end", told | answers.members())
 

@@ -38,6 +38,9 @@ class TenantWrite(Model):
 
     apps: _Bound | None = Field(default=None, examples=[10], description="Its apps.")
     routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
+    hostnames: _Bound | None = Field(
+        default=None, examples=[0], description="Of each app. Proven domains do not count."
+    )
     plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
         default=None, examples=[["headers", "limit"]], description="Plugins that its rules may use."
     )
@@ -128,7 +131,7 @@ class TenantsApi:
     async def _put(self, call: Call) -> Reply:
         wanted: TenantWrite = call.body
         plugins = None if wanted.plugins is None else tuple(sorted({*wanted.plugins}))
-        tenant = Tenant(_name(call), wanted.apps, wanted.routes, plugins)
+        tenant = Tenant(_name(call), wanted.apps, wanted.routes, plugins, wanted.hostnames)
         return await self._records.put(call, tenant, {"tenant": tenant.tenant})
 
     async def _delete(self, call: Call) -> Reply:

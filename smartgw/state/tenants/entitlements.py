@@ -42,6 +42,8 @@ class Entitlements:
         for key, record in change.items():
             before = desired.record(key)
             _count(added, before, record)
+            if isinstance(record, App) and record.hostnames:
+                _check_hostnames(desired, record)
             if isinstance(record, RulesHead) or _brings_rules(desired, record):
                 assert isinstance(record, RulesHead | App)
                 ruled.add(record.app_id)
@@ -80,6 +82,15 @@ def _count(apps: Counter[str], before: object, after: object) -> None:
     for record, sign in ((before, -1), (after, 1)):
         if isinstance(record, App):
             apps[record.belongs_to] += sign
+
+
+def _check_hostnames(desired: Desired, app: App) -> None:
+    tenant = desired.record(tenant_key(app.belongs_to))
+    if isinstance(tenant, Tenant) and tenant.hostnames is not None:
+        had = (desired.app(app.app_id) or App(app.app_id)).hostnames
+        if len(app.hostnames) > tenant.hostnames and {*app.hostnames}.difference(had):
+            remedy = "prove a domain with: smartgw domains add"
+            raise NotEntitled(tenant, f"may have {tenant.hostnames} hostnames an app; {remedy}")
 
 
 def _brings_rules(desired: Desired, record: object) -> bool:

@@ -1,10 +1,11 @@
 """Tells whose a record is (contract 16.16)."""
 
 from smartgw.callers.keys import ApiKey
-from smartgw.state.desired import Desired
+from smartgw.state.desired import Desired, StateChange
 from smartgw.state.domain_records import DomainClaim
-from smartgw.state.records import App, Record
-from smartgw.state.rule_records import RulesHead, RulesPart
+from smartgw.state.durable import authorship
+from smartgw.state.records import App, Record, app_key
+from smartgw.state.rule_records import RulesHead, RulesPart, ruled_app
 from smartgw.tenants.records import GatewayApart, Secret, Tenant
 
 
@@ -22,3 +23,14 @@ def tenants_of(desired: Desired, record: Record) -> tuple[str, ...]:
             return () if tenant is None else (tenant,)
         case _:
             return ()
+
+
+def note_tenants(desired: Desired, change: StateChange) -> None:
+    """Note whose records a call of the API writes, so that it waits for their gateways only."""
+    if (by := authorship()) is not None:
+        for key, record in change.items():
+            # The rules of a new app are its tenant's too.
+            new_app = change.get(app_key(ruled_app(key) or ""))
+            for one in (desired.record(key), new_app or record):
+                if one is not None:
+                    by.tenants.update(tenants_of(desired, one) or (None,))

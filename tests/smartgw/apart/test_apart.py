@@ -4,8 +4,10 @@ import base64
 import json
 import re
 import shutil
+import signal
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +16,17 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.bundles.bundle import BundleScope
 from smartgw.cli import main
+from smartgw.problems.report import GatewayReport
+from smartgw_certs.local import new_authority
 from tests.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.servers import Server
 from tests.smartgw.api import issuing
 from tests.smartgw.api.services import reason
-from tests.tenanted import SIGNER, FileSource, Platform, platform_of
+from tests.tenanted import SIGNER, FileSource, Platform, gateway_apart, platform_of
 
+PAGE = Path(__file__).parents[3] / "docs/bundles.md"
 SHOP = f"shop.{BASE_DOMAIN}"
 
 
@@ -52,7 +59,9 @@ def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Ga
         written = platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
         assert "c1/edge-1" in written["acked"]
         assert reason(edge.ask(SHOP)) == expected
-    assert "c1/edge-1" in platform.done("PUT", "apps/hidden2?wait=30", {"tenant": "beta"})["acked"]
+    assert "edge-1" not in str(platform.done("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
+    wait_until(lambda: platform.row("edge-1")["status"] == "acked")
+    assert "c1/edge-1" in platform.done("PUT", "plugins?wait=30", {})["acked"]
     of_beta = platform.done("PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"]))
     assert "edge-1" not in str(of_beta)
     kept = b"".join(path.read_bytes() for path in (edge.folder / "state").glob("desired.ch*"))
@@ -72,11 +81,13 @@ def test_it_has_no_control_api(edge: Gateway) -> None:
 
 def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway) -> None:
     """16.4, 16.17: a gateway without the vault's key gives no ACK."""
-    written = platform.done("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})
+    assert platform.done("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
+    rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
+    written = platform.done("PUT", "apps/shop/rules?wait=30", rules)
     assert [(one["gateway"], one["reason"]) for one in written["refused"]] == [
         ("c1/edge-1", "locked_secret")
     ]
-    assert platform.done("DELETE", "secrets/s?tenant=acme&wait=30")["refused"] == []
+    assert platform.done("DELETE", "apps/shop/rules?wait=30")["refused"] == []
 
 
 def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
@@ -88,7 +99,7 @@ def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
     (edge.folder / "token").write_text(new)
     platform.done("PUT", "apps/wakes", {})
     wait_until(lambda: platform.call("GET", "gateways/edge-1/bundle", token=old).status == 401)
-    assert "c1/edge-1" in platform.done("PUT", "apps/later?wait=30", {})["acked"]
+    assert "c1/edge-1" in platform.done("PUT", "tenants/acme?wait=30", {})["acked"]
     assert new not in (platform.folder / "audit.jsonl").read_text() + edge.log()
 
 
@@ -110,6 +121,55 @@ def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gate
     untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {shown}")
     assert platform.gateway.ask(issuing.API, path, "GET", *untrusted).status == 401
     assert platform.call("GET", "apps", token=token).status == 401
+
+
+class Terminator(Server):
+    """nginx as the docs show it, in front of an internal listener."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        authority = new_authority("sources", "localhost", time.time())
+        chain, key = authority.sign(["localhost"], time.time())
+        (self.folder / "ca.pem").write_bytes(authority.root)
+        (self.folder / "server.pem").write_bytes(chain + key)
+        (shown,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        (self.folder / "nginx.conf").write_text(
+            "daemon off; master_process off; pid pid; events {} http { access_log off;"
+            + "".join(f"{kind}_temp_path {kind};" for kind in kinds)
+            + f"server {{ listen 127.0.0.1:{self.port} ssl;"
+            + "ssl_certificate server.pem; ssl_certificate_key server.pem;"
+            + f"{shown.replace('http://127.0.0.1:9080', url)} }} }}"
+        )
+
+    def command(self) -> list[str]:
+        return ["nginx", "-p", str(self.folder), "-c", "nginx.conf", "-e", "stderr"]
+
+    def ready(self) -> bool:
+        return (self.folder / "pid").exists()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(shutil.which("nginx") is None, reason="needs nginx")
+def test_a_client_certificate_through_nginx(platform: Platform, tmp_path: Path) -> None:
+    """16.9: a trusted terminator tells it. The gateway has workers, and outlives a reload."""
+    (pem := tmp_path / "edge.pem").touch(0o600)
+    request = "req -x509 -subj /CN=edge-2 -newkey ed25519 -nodes -keyout -"
+    pem.write_bytes(subprocess.check_output(["openssl", *request.split()]))
+    der = subprocess.check_output(["openssl", "x509", "-in", pem, "-outform", "DER"])
+    wanted = {"tenants": ["acme"], "cert_sha256": sha256(der).hexdigest()}
+    made = platform.done("PUT", "gateways/edge-2", wanted)
+    with Terminator(platform.url) as nginx:
+        url = f"https://localhost:{nginx.port}"
+        edge = gateway_apart(platform.cluster, made, [url], processes={"workers": 2})
+        files = f'[state]\ncert_file = "{pem}"\ntls_ca = "{nginx.folder}/ca.pem"'
+        edge.config.write_text(edge.config.read_text().replace("[state]", files))
+        with edge:
+            edge.signal(signal.SIGHUP)
+            wait_until(lambda: "was read again" in edge.log() and edge.ask(SHOP).status == 200)
+            assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
+    platform.done("DELETE", "gateways/edge-2")
+    wait_until(lambda: not platform.row("edge-2"))
 
 
 def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
@@ -140,6 +200,11 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     token = platform.done("PUT", "gateways/liar", {"tenants": ["evil"]})["token"]
     report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
     report |= {"leaving": False, "problems": [], "reads": {}}
+    report["dns"] = {"notifies": ["192.0.2.1:53"], "vault_keys": []}
+    believed = GatewayReport.model_validate(report).as_apart(
+        BundleScope("c1", "liar", ("evil",)), ""
+    )
+    assert believed.dns is None
     platform.done("POST", "gateways/liar/report", report, token)
     assert (platform.row("liar")["cluster"], platform.row("liar")["tenants"]) == ("c1", ["evil"])
     platform.done("POST", "keys", {"apps": ["*"], "tenant": "beta"})
@@ -159,6 +224,7 @@ def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixt
     for line, shown in (
         ("gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
         ("gateways rotate edge-9", "sgwa_"),
+        ("gateways", "edge-9 is registered to stand apart, and does not report"),
         ("gateways apart", "edge-9"),
         (f"bundle make {whole}", "tenants     all"),
         (f"bundle make {part} --gateway edge-9", "apps 1"),
@@ -172,8 +238,7 @@ def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixt
     ):
         assert smartgw(platform, *line.split()) == 0
         assert " ".join(shown.split()) in " ".join(capsys.readouterr().out.split())
-    page = (Path(__file__).parents[3] / "docs/bundles.md").read_text()
-    (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    (program,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     version = subprocess.check_output([sys.executable, "-I", "-c", program, whole], text=True)
     assert version.strip() == json.loads(whole.read_bytes().splitlines()[1])["version"]
 

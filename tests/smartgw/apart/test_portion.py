@@ -12,7 +12,7 @@ from smartgw.apart.kept import KeptBundle
 from smartgw.apart.portion import Portion
 from smartgw.apart.source import BundleSource
 from smartgw.apart.taken import Addressee, TakenBundle
-from smartgw.bundles.bundle import BundleScope, HighestSeen
+from smartgw.bundles.bundle import DIFFERENCE, BundleScope, HighestSeen
 from smartgw.bundles.signed import FileFault, SnapshotRefused
 from smartgw.callers.keys import ApiKey
 from smartgw.state.desired import Desired
@@ -21,6 +21,7 @@ from smartgw.state.rule_records import PLATFORM, RulesHead
 from smartgw.tenants.records import GatewayApart, Secret, Tenant
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
+from tests.gateway import identity_of
 from tests.tenanted import SIGNER
 
 KEY = SIGNER.public_key
@@ -116,6 +117,16 @@ def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
     next(tmp_path.glob("desired.changes-*")).unlink()
     assert again.read() is None
     assert again.folder.refused is FileFault.ROLLED_BACK
+
+
+async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None:
+    """16.9: after a rotation, the bundle on disk must not need the key before."""
+    kept, (whole, same) = KeptBundle(tmp_path, None, EDGE), await files_of(OWN, [])
+    taken, wanted = TakenBundle().then(whole, EDGE, HighestSeen()), []
+    for data in (whole, same, DIFFERENCE.seal(DIFFERENCE.unverified(same), identity_of("new"))):
+        kept.add(data, taken)
+        wanted.append(kept.full)
+    assert wanted == [False, False, True]
 
 
 def test_an_old_token_ends_after_a_day() -> None:

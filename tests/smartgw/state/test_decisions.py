@@ -129,6 +129,14 @@ def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> Non
         assert disk.restarted() == facts(STATE)
 
 
+def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
+    """16.8: acknowledged changes do not vanish silently."""
+    for name in ("first", "second"):
+        disk.change(app_key(name), encode(register(app_id=name)))
+    disk.changes.write_bytes(disk.changes.read_bytes().replace(b'"first"', b'"frost"'))
+    assert disk.restarted() is FileFault.BAD_SIGNATURE
+
+
 def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
     """16.6: a generation below the highest seen here."""
     disk.change(app_key("shop"), None)

@@ -142,7 +142,10 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
 
 def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
     """16.16: its apps, routes and plugins, however they are written."""
-    assert smartgw(platform, "tenants set small --apps 2 --routes 1 --plugins headers") == 0
+    assert (
+        smartgw(platform, "tenants set small --apps 2 --routes 1 --hostnames 0 --plugins headers")
+        == 0
+    )
     small, body = {"tenant": "small"}, [{"body": {"most": 1}}]
     platform.done("PUT", "apps/s1", small)
     platform.done("POST", "changes", {"apps": {"big": {}}, "rules": {"big": {"plugins": body}}})
@@ -150,6 +153,7 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
         ("POST", "changes", {"apps": {"s2": small, "s3": small}}),
         ("PUT", "apps/s1/rules", {"routes": [{"name": "a"}, {"name": "b", "priority": 1}]}),
         ("PUT", "apps/s1/rules", {"routes": [{"name": "a", "plugins": body}]}),
+        ("PUT", "apps/s1", small | {"hostnames": ["www.bank.example"]}),
         ("PUT", "apps/big", small),
     ):
         assert platform.call(method, path, wanted).outcome == (403, "not_entitled")
@@ -158,6 +162,23 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
     assert platform.done("GET", "tenants/small")["routes"] == 1
     platform.done("PUT", "apps/s2", small | {"state": "suspended"})
     assert smartgw(platform, "tenants remove small") == 1
+
+
+def test_a_tenant_registers_few_gateways(platform: Platform) -> None:
+    """16.9: each costs the platform."""
+    made = (platform.call("PUT", f"gateways/b{n}", {"tenants": ["beta"]}, BETA) for n in range(11))
+    assert [told.status for told in made] == [201] * 10 + [403]
+
+
+@pytest.mark.parametrize("tenants", [None, ["acme"]])
+def test_a_dry_run_is_a_read(platform: Platform, tenants: list[str] | None) -> None:
+    """16.16: it shows the present records."""
+    change = {"apps": {"dry": {}}, "dry_run": True}
+    for right, status in (("read", 200), ("write", 403)):
+        assert (
+            platform.call("POST", "changes", change, token(may=[right], tenants=tenants)).status
+            == status
+        )
 
 
 def echo(connection: Connection) -> None:
