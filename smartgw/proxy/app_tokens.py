@@ -6,6 +6,7 @@ A token is verified once, then known by its hash until it ends.
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -108,7 +109,7 @@ class AppTokens:
     ) -> CallerRefusal | FilterAction | None:
         """See `Authenticator.identify`."""
         now = time.monotonic()
-        digest = sha256(credential).digest()
+        digest = _digest_of(credential)
         verified = self._verified.get(digest)
         if verified is not None:
             issuer = self._issuers[verified.caller.issuer]
@@ -216,6 +217,12 @@ class AppTokens:
         known.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
         known.content = content
         self._verified.clear()
+
+
+@lru_cache(maxsize=512)
+def _digest_of(token: bytes) -> bytes:
+    """Return the hash of a token. Clients show the same one many times in a row."""
+    return sha256(token).digest()
 
 
 def _nobody(good: bool) -> None:
