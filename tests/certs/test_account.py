@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import pytest
 from acme import client, messages
@@ -107,7 +108,7 @@ def test_a_renewal_names_what_it_replaces(authority: Acme2Certifier) -> None:
     assert renewal(Issued(id, life), window) <= life.end - (life.end - life.start) // 6
     assert 60 <= again <= 86_400
     for _ in range(2):
-        # The second time the authority refuses that, and signs all the same.
+        # The second time the authority refuses that, and signs all the same (acmebot 1183).
         account.order(OrderWanted(names, ways, "unknown", id), proofs.extend)
     orders = authority.orders()
     assert [order.get("replaces") for order in orders] == [None, id, id, None]
@@ -128,8 +129,31 @@ def test_a_certificate_of_another_account_is_renewed() -> None:
     assert consequence(Step.ORDER, 403, "unauthorized").then is Then.LATER
 
 
+def test_a_challenge_that_is_gone_stops_no_later_order(
+    pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """9.6: the authority refuses the answer to a challenge. The order fails, and the next one needs
+    nobody's help (cert-manager 4676, 5434 and 8847).
+    """
+    answer = client.ClientV2.answer_challenge
+
+    def late(authority: client.ClientV2, asked: messages.ChallengeBody, response: Any) -> object:
+        # The test cannot wait for an expiry, so it names a challenge that pebble does not know.
+        return answer(authority, asked.update(uri=f"{asked.uri}-gone"), response)
+
+    account = Account(pebble.directory, new_account_key(), pebble.ca_file)
+    wanted = OrderWanted(["ended.example.com"], [Way.HTTP])
+    monkeypatch.setattr(client.ClientV2, "answer_challenge", late)
+    with pytest.raises(OrderFailed, match="404") as refused:
+        account.order(wanted, lambda _: None)
+    assert refused.value.consequence.then is Then.LATER
+    monkeypatch.undo()
+    chain, key = account.order(wanted, lambda _: None)
+    assert read(chain, key, time.time()).names == {"ended.example.com"}
+
+
 def test_an_abandoned_order_stops_no_later_one(pebble: Pebble) -> None:
-    """9.6: no challenge is kept, so none can expire and stop renewals (cert-manager 4676)."""
+    """9.6: no challenge is kept, so none can expire and stop renewals."""
 
     def fail(_: Sequence[ChallengeProof]) -> None:
         raise InterruptedError

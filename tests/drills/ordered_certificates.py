@@ -9,6 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -238,6 +239,26 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
     wait_until(lambda: site.shown(site.ports[1], name) == after)
 
 
+def test_a_challenge_is_not_redirected(site: Site) -> None:
+    """3.1, 9.4: a renewal's token is served over plain HTTP while all else goes to HTTPS (R50).
+
+    Pebble follows redirects, so the test asks by itself, for the order of a third gateway.
+    """
+    name, gateway = "redirected.here.example.com", site.gateways[0]
+    key, path = certificate_key(name), "/.well-known/acme-challenge/token"
+    site.app(name)
+    site.valid(name)
+    wait_until(lambda: gateway.ask(name).status == 308)
+    record = CertificateRecord.decode(key, asyncio.run(_stored(site.nats))[key])
+    ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
+    asyncio.run(_store(site.nats, ordering))
+    wait_until(lambda: gateway.ask(name, path).body == b"token.print")
+    assert [gateway.ask(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
+    asyncio.run(_store(site.nats, record))
+    # Without an order the token is the app's own, and this app has no host.
+    wait_until(lambda: b"no_upstream" in gateway.ask(name, path).body)
+
+
 def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
     """9.3: after 60 s without a write another takes the order over, and what the first one does
     with it later counts for nothing.
@@ -392,16 +413,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
 def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
     """9.4: its key goes with it; a name that comes back gets a certificate as any other."""
     name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
-    record = CertificateRecord((name,), not_before=1, not_after=ended).encode()
-
-    async def store() -> None:
-        client = await nats.connect(site.nats.url)
-        await (await client.jetstream().key_value("smartgw-certs")).put(
-            certificate_key(name), record
-        )
-        await client.close()
-
-    asyncio.run(store())
+    asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
     wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
     site.app(name)
     site.valid(name)
@@ -425,6 +437,16 @@ def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
         texts += [gateway.internal(path)[1] for gateway in site.gateways]
     assert any(BASE_DOMAIN.encode() in text for text in texts)
     assert [record for record, key in canaries.items() if any(key in one for one in texts)] == []
+
+
+async def _store(server: Nats, record: CertificateRecord) -> None:
+    """Write a record as another gateway would."""
+    client = await nats.connect(server.url)
+    try:
+        bucket = await client.jetstream().key_value("smartgw-certs")
+        await bucket.put(certificate_key(record.names[0]), record.encode())
+    finally:
+        await client.close()
 
 
 async def _stored(server: Nats) -> dict[str, bytes]:

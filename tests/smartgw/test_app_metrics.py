@@ -45,7 +45,9 @@ def test_apps_that_are_registered() -> None:
 
 
 def test_there_are_not_more_than_a_thousand() -> None:
-    """17.24: the apps after the first 1,000 share one name."""
+    """17.24: the apps after the first 1,000 share one name, so the series cannot grow until
+    Prometheus runs out of memory (linkerd2 2922).
+    """
     apps = AppCounts()
     apps.read()
     for first in range(0, MAX_APPS + 100, 100):

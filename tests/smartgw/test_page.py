@@ -97,6 +97,8 @@ async def test_the_page_shows_what_is_wrong(
             problem = await page.until("document.querySelector('.warning')?.innerText")
             assert "nonsense: is no setting" in problem
             assert "Next: Correct the file" in problem
+            # 17.17: a sign and a word, not only a colour (Kubernetes dashboard 7132).
+            assert problem.split()[:2] == ["▲", "warning"]
             gateway.config.write_text(text)
             gateway.kill()
             stale = "document.querySelector('.stale')?.innerText"
@@ -205,7 +207,8 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
                 await page.evaluate("[...document.querySelectorAll('main th a')].pop().click()")
                 await page.until(f"{HEADING} == 'app.create of {host.app}'")
                 await page.until(f"{MAIN}.innerText.includes('limit')")
-                # 17.16: a tab that nobody sees asks for nothing (linkerd2 3773).
+                # 17.16: a tab that nobody sees asks for nothing (linkerd2 3773), and holds none
+                # of the browser's six connections (freenet-core 5213).
                 assert await page.evaluate(HIDE) == [True]
                 assert await page.errors() == []
     finally:

@@ -102,6 +102,19 @@ def test_silence_counts_while_others_are_heard() -> None:
     assert [away.at(109, "ac"), away.at(110, "ac")] == ["paused", "rolling_back"]
 
 
+@pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
+def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
+    """16.12, 16.14: the end of the pause promotes no aborted rollout (Argo Rollouts 1152)."""
+    led = Led(promote_after=30)
+    if aborted:
+        machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 10)
+        machine.act("abort", "me", "me")
+        led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
+    for now in (30, 31):
+        led.at(now, "abc")
+    assert {*map(led.rollout.progress.share, NAMES)} == {share}
+
+
 def test_a_dead_canary_is_not_promoted() -> None:
     """16.12: `promote_after` may be shorter than the time after which silence counts."""
     led = Led(promote_after=10)

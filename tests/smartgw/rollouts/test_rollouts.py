@@ -229,7 +229,12 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
     assert rollout_id in smartgw("rollout")
     assert "rolled back" in smartgw("rollout", rollout_id, "abort")
     assert "aborted by" in smartgw("rollout", rollout_id, "--watch", code=1)
+    # The aborted one does not hold the next one up (Argo Rollouts 2048).
     out = smartgw("apply", str(file), "--rollout", "staged", "--promote-after", "0")
+    # A success shows nothing that looks like a failure (flyctl 72).
+    assert ": complete" in out
+    assert out.count("acked") == len(pair)
+    assert not any(word in out for word in ("why", "pending", "refused", "silent"))
     assert served(pair, app) == [{"new"}, {"new"}]
     assert "complete" in smartgw(*out.split()[-2:], "--rollout", "immediate")
     assert served(pair, app) == [{"old"}, {"old"}]
