@@ -385,7 +385,7 @@ MEANT = (
     Meant("ANY over UDP", lambda it: "ANY" in it.words and not _asks(it, "+tcp")),
     Meant("ANY below a DNAME or at an alias", lambda it: _asks(it, "ANY", "+tcp")),
     Meant(
-        "transfers",
+        "transfers without a key",
         lambda it: any(word in it.words for word in ("AXFR", "IXFR=1")) and it.part != "tsig",
     ),
     Meant("types that are for messages", lambda it: not _META.isdisjoint(it.words)),

@@ -234,6 +234,7 @@ class Gateway(Server):
         self._operator: tuple[int, str] | None = None
         self.config = self.folder / "smartgw.toml"
         self.config.write_text(self._config(changes or {}))
+        self.needs_proxy_header = "proxy_protocol = true" in self.config.read_text()
 
     @property
     def public(self) -> tuple[str, int]:
@@ -494,7 +495,7 @@ class Cluster:
         self.entries += entries
         self.write_enrolment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
-        for gateway in self.gateways:
+        for gateway in (one for one in self.gateways if not one.needs_proxy_header):
             wait_until(
                 lambda gateway=gateway: gateway.ask(marker).status == 503,  # type: ignore[misc]
                 what="the enrolments in force",

@@ -84,7 +84,7 @@ class Acceptance:
         # The copy of the state lies in the same folder, and tells what is wrong with it.
         with contextlib.suppress(OSError, KeyFileError):
             if (folder := settings.state.dir) and (identity := own_identity(settings)):
-                refused = JudgedFile(folder / "changes.refused", identity)
+                refused = JudgedFile(folder / "changes.held", identity)
                 trial = JudgedFile(folder / "changes.trial", identity)
                 self._files = refused, trial
                 refusals.refused, refusals.trial = refused.read(), next(iter(trial.read()), None)

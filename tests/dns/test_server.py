@@ -295,8 +295,12 @@ async def test_where_there_is_no_room_the_longest_silent_gives_way(
             assert made.counts.turned_away == bool(patience)
 
 
-async def test_connections_that_say_nothing_do_not_stop_udp() -> None:
+async def test_connections_that_say_nothing_do_not_stop_udp(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """8.4: with every connection taken, UDP goes on, and so do connections that ask."""
+    # On a slow machine the first ones would be old enough to make room for the last.
+    monkeypatch.setattr("smartgw_dns.server._LEAST_IDLE_SECONDS", 2 * PATIENCE)
     async with (
         serving(connections=200, idle=2 * PATIENCE) as made,
         contextlib.AsyncExitStack() as stack,

@@ -124,8 +124,10 @@ async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
     for method, path, operations in writes:
         url = re.sub(r"{\w+}", "x", path)
         status, refused = await visitor.ask(method, url, token)
-        assert (status, refused["error"]["reason"]) == (403, "read_only"), (method, url)
-        if "get" not in operations:
+        of_gateways = operations[method.lower()]["security"] == [{"gateway": []}]
+        expected = (401, "unauthorized") if of_gateways else (403, "read_only")
+        assert (status, refused["error"]["reason"]) == expected, (method, url)
+        if "get" not in operations and not of_gateways:
             assert (await visitor.ask("GET", url, visitor.operator))[0] == 405, url
 
 
