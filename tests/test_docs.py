@@ -458,7 +458,7 @@ def test_what_readiness_says_is_described() -> None:
 
 def test_each_problem_has_a_section() -> None:
     """17.1: whoever reads a problem finds under its id what it means and what to do."""
-    headings = re.findall(r"^### (.+)$", read("on-call.md"), re.MULTILINE)
+    headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
     assert sorted(headings) == sorted(ProblemId)
 
 

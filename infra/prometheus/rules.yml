@@ -9,18 +9,18 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.id }}. Clients get errors or wrong answers."
-          runbook: "docs/on-call.md#{{ $labels.id }}"
+          runbook: "docs/runbooks.md#{{ $labels.id }}"
       - alert: SmartGatewayWarning
         expr: max by (cluster, id) (smartgw_problems{severity="warning"}) > 0
         for: 30m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.id }}. One more fault may lead to errors."
-          runbook: "docs/on-call.md#{{ $labels.id }}"
+          runbook: "docs/runbooks.md#{{ $labels.id }}"
       - alert: SmartGatewaySilent
         expr: up{job="smartgw"} == 0
         for: 1m
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.cluster }} cannot be scraped."
-          runbook: "docs/on-call.md#gateway_silent"
+          runbook: "docs/runbooks.md#gateway_silent"

@@ -24,7 +24,7 @@ tests:
           - exp_labels: { cluster: eu-1, id: bus_down, severity: page }
             exp_annotations:
               summary: "eu-1: bus_down. Clients get errors or wrong answers."
-              runbook: docs/on-call.md#bus_down
+              runbook: docs/runbooks.md#bus_down
       - eval_time: 12m
         alertname: SmartGatewayCritical
       - eval_time: 29m
@@ -35,11 +35,11 @@ tests:
           - exp_labels: { cluster: eu-1, id: app_slow, severity: ticket }
             exp_annotations:
               summary: "eu-1: app_slow. One more fault may lead to errors."
-              runbook: docs/on-call.md#app_slow
+              runbook: docs/runbooks.md#app_slow
       - eval_time: 7m
         alertname: SmartGatewaySilent
         exp_alerts:
           - exp_labels: { cluster: eu-1, instance: b, job: smartgw, severity: page }
             exp_annotations:
               summary: b of eu-1 cannot be scraped.
-              runbook: docs/on-call.md#gateway_silent
+              runbook: docs/runbooks.md#gateway_silent

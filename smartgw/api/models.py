@@ -134,7 +134,7 @@ class ListedProblem(Model):
     message: str = Field(examples=["us-1 does not answer: 2 of 2 gateways fail (unreachable)."])
     effect: str = Field(description="What clients notice.")
     next: str = Field(description="A command, or what to do on which machine.")
-    runbook: str = Field(examples=["docs/on-call.md#cluster_unreachable"])
+    runbook: str = Field(examples=["docs/runbooks.md#cluster_unreachable"])
     requests: int = Field(examples=[312], description="How many it has affected.")
     gateways: list[str] = Field(
         examples=[["eu-1/gw-1"]], description="The gateways that report it: cluster and id."

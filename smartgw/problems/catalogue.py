@@ -1,6 +1,6 @@
 """The text of each problem: what is wrong, what clients notice, and what to do (17.1, 17.6).
 
-The names in braces are the facts of the fault. docs/on-call.md has a section for each id.
+The names in braces are the facts of the fault. docs/runbooks.md has a section for each id.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from smartgw.problems.problem import PartFault, Problem, ProblemId, Severity, Su
 
 CRITICAL, WARNING, INFO = Severity.CRITICAL, Severity.WARNING, Severity.INFO
 
-RUNBOOK: Final = "docs/on-call.md"
+RUNBOOK: Final = "docs/runbooks.md"
 """The section of a problem has its id as anchor."""
 
 

@@ -10,7 +10,7 @@ MAX_PROBLEMS: Final = 200
 
 
 class ProblemId(StrEnum):
-    """All kinds of problems. docs/on-call.md has a section for each."""
+    """All kinds of problems. docs/runbooks.md has a section for each."""
 
     APP_DOWN = "app_down"
     APP_FAILING = "app_failing"

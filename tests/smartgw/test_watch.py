@@ -48,7 +48,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         wait_until(told)
         found = other.problems()["config_rejected"]
         assert "nonsense" in found["message"]
-        assert found["runbook"] == "docs/on-call.md#config_rejected"
+        assert found["runbook"] == "docs/runbooks.md#config_rejected"
         assert len(found["gateways"]) == 1
         # 17.10: what a worker refused is found by the id of its error page.
         assert one.ask(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
