@@ -48,7 +48,7 @@ class JudgedFile:
             size = min(os.fstat(self._descriptor).st_size, _FORM.most)
             if data := os.pread(self._descriptor, size, 0):
                 # The rest of a longer content may follow.
-                body = _FORM.body(next(_FORM.split(data)), self._identity.public_key)
+                body = _FORM.body(next(_FORM.split(data), data), self._identity.public_key)
                 self._written = tuple(map(_change_of, json.loads(body)))
         except (OSError, ValueError) as error:
             _log.warning("%s is ignored: %s", self._path, error)
