@@ -58,7 +58,7 @@ RUN = (REPO / "run").read_text()
 FILES = {"identity.seed"}
 # Programs of the system that pages may show.
 SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
-SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum"}
+SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head"}
 
 
 def read(page: str) -> str:
@@ -283,10 +283,13 @@ def check_run(argv: list[str]) -> None:
 
 
 def check_pip(argv: list[str]) -> None:
-    """What is installed is this folder or a wheel in it, with extras that it has."""
+    """What is installed is this folder or a release in it, with extras that it has."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
     assert argv[0] == "install"
-    found = re.fullmatch(r"(?:\.|\$\(ls \./\S+\.whl\))(?:\[([\w,]+)\])?", argv[1])
+    if argv[1:] == ["--no-deps", "-r", "requirements.txt"]:
+        return
+    here = r"(?:\.|--no-index --find-links \. smart-gateway)"
+    found = re.fullmatch(rf"{here}(?:\[([\w,]+)\])?", " ".join(argv[1:]))
     assert found is not None
     assert set((found[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
 

@@ -19,7 +19,8 @@ COPY infra/release infra/release
 # Whatever comes from an index comes here, by its hash.
 RUN python3.11 -m venv /tools \
  && /tools/bin/pip install --no-deps --require-hashes -r infra/release/requirements.lock \
- && /tools/bin/pip wheel --no-deps --require-hashes -r requirements.lock -w /wheels
+ && /tools/bin/pip wheel --no-deps --no-build-isolation --require-hashes \
+      -r requirements.lock -w /wheels
 
 COPY pyproject.toml README.md LICENSE ./
 COPY smartgw smartgw

@@ -4,8 +4,8 @@
 #
 # A value that is not listed here is refused, and so is a misspelt setting.
 
-# Made by infra/docker/Dockerfile, in a registry of yours.
-image: smartgw:0.1.0
+# The image of the release. Push it to a registry of yours, and name it here.
+image: localhost/smartgw:0.1.0
 replicas: 2
 
 # As in docs/configuration.md. The chart sets `gateway`, `state.dir` and the ports.

@@ -5,6 +5,7 @@ version, and no folder replaces another.
 """
 
 import argparse
+import re
 import shlex
 import shutil
 import subprocess
@@ -78,7 +79,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         builder.wheel(source / "hosts", out)
         artefacts.chart(clone, version, out)
         _show("listing the components")
-        artefacts.components(source, plain, out)
+        artefacts.components(builder, source, plain, out)
         for python in pythons:
             _show(f"compiling the wheel for {call(python, '--version')}, a minute or two")
             Builder(python, source, work).wheel(source, out, compiled=True)
@@ -101,12 +102,16 @@ def verify(folder: Path) -> None:
 
 
 def file_away(folder: Path, verdict: gate.Verdict, report: str) -> Path:
-    """Add the report to earlier ones, and name an unchecked candidate after its verdict."""
-    with (folder / REPORT).open("a") as file:
-        file.write(report)
-    version, unchecked, _ = folder.name.partition(f"-{gate.Verdict.UNCHECKED}-")
-    if not unchecked or verdict is gate.Verdict.UNCHECKED:
+    """Put the report above earlier ones, and name a candidate after its verdict.
+
+    A release keeps its name, because others may refer to it.
+    """
+    file = folder / REPORT
+    file.write_text(f"{report}\n{file.read_text()}" if file.exists() else report)
+    candidate = re.fullmatch(rf"(.+)-({'|'.join(gate.Verdict)})-\d+", folder.name)
+    if candidate is None or verdict in (candidate[2], gate.Verdict.UNCHECKED):
         return folder
+    version = candidate[1]
     release = folder.with_name(version)
     if verdict is gate.Verdict.PASSED and not release.exists():
         return folder.rename(release)

@@ -11,10 +11,16 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+import tomllib
+from collections.abc import Callable, Iterator, Mapping
+from importlib import metadata
 from pathlib import Path
 
-EXTRAS = "gateway,embedded,terminal"
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+LOCK = "requirements-dev.lock"
+EXTRAS = ("gateway", "embedded", "terminal", "tunnel")
 """All that users run, so all that the gate has to see."""
 COMPONENTS = "usr/share/smartgw/components.cdx.json"
 """Where the image has its list."""
@@ -47,6 +53,12 @@ class Builder:
     def wheel(self, source: Path, out: Path, *, compiled: bool = False) -> Path:
         return self._build("--wheel", source, out, compiled=compiled)
 
+    def locked_wheels(self, lock: Path, out: Path) -> list[Path]:
+        """Fetch the packages of a lock file. The locked tools build those that have no wheel."""
+        options = ("--no-deps", "--no-build-isolation", "--require-hashes")
+        call(self._python, "-m", "pip", "wheel", *options, "-r", lock, "-w", out)
+        return [*out.iterdir()]
+
     def _build(self, kind: str, source: Path, out: Path, *, compiled: bool) -> Path:
         with tempfile.TemporaryDirectory() as made:
             options = (kind, "--no-isolation", "--outdir", made, source)
@@ -68,19 +80,44 @@ def chart(clone: Path, version: str, out: Path) -> None:
     (out / f"smartgw-{version}.tgz").write_bytes(gzip.compress(archive, mtime=0))
 
 
-def components(source: Path, wheel: Path, out: Path) -> None:
-    """List what a wheel installs with the locked versions, as CycloneDX and as constraints."""
-    lock = (source / "requirements-dev.lock").read_text()
-    constraints = out / "constraints.txt"
-    pins = re.findall(r"^(\S+)==(.+) \\$", lock, re.MULTILINE)
-    constraints.write_text("".join(f"{name}=={rest}\n" for name, rest in pins))
+def requirements(source: Path) -> str:
+    """Return the lock's entries, with hashes, for what the extras need on any version of Python."""
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    groups = (project["dependencies"], *map(project["optional-dependencies"].get, EXTRAS))
+    needed = [Requirement(line) for group in groups for line in group]
+    for package in needed:
+        needed += [one for one in _dependencies(package) if one not in needed]
+    names = {canonicalize_name(package.name) for package in needed}
+    entries = re.findall(r"(?m)^(\S+)(==.+\n(?: .+\n)+)", (source / LOCK).read_text())
+    return "".join(name + rest for name, rest in entries if name in names)
+
+
+def _dependencies(package: Requirement) -> Iterator[Requirement]:
+    try:
+        lines = metadata.requires(package.name) or ()
+    except metadata.PackageNotFoundError:
+        return  # a backport for another Python
+    for line in lines:
+        extra = re.search(r"extra *== *.([\w.-]+)", line)
+        if extra is None or extra[1] in package.extras:
+            yield Requirement(line)
+
+
+def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
+    """List what a wheel needs, for pip and as CycloneDX."""
+    pins = requirements(source)
+    (out / "requirements.txt").write_text(pins)
     with tempfile.TemporaryDirectory() as work:
-        python = environment(sys.executable, Path(work), "-c", constraints, f"{wheel}[{EXTRAS}]")
+        # Without markers, for the gate must also see what only another Python installs.
+        every = Path(work, "every.txt")
+        every.write_text(re.sub(r";[^\\]+", "", pins))
+        wheels = builder.locked_wheels(every, Path(work, "wheels"))
+        # This fails if the list lacks a package.
+        whole = f"{wheel}[{','.join(EXTRAS)}]"
+        python = environment(sys.executable, Path(work), "--no-index", whole, *wheels)
         call(python, "-m", "pip", "uninstall", "--yes", "pip", "setuptools")
         bill = call(python, "-I", source / "infra/release/components.py")
     (out / "components.cdx.json").write_text(bill + "\n")
-    used = {component["name"] for component in json.loads(bill)["components"]}
-    constraints.write_text("".join(f"{name}=={rest}\n" for name, rest in pins if name in used))
 
 
 def image(buildah: Callable[..., str], source: Path, base: str, version: str, out: Path) -> str:

@@ -9,6 +9,8 @@ import os
 import subprocess
 import tempfile
 import tomllib
+import zipfile
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import date
@@ -22,6 +24,7 @@ RATINGS = {"LOW": 0.1, "MODERATE": 4.0, "MEDIUM": 4.0, "HIGH": HIGH, "CRITICAL":
 """The lowest score of each word, for advisories that give a word."""
 DATABASE_DAYS = 7
 SCAN_SECONDS = 600
+UNSEEN = "not checked: what packages have built in, such as NATS, Valkey and nghttp2"
 
 
 class Package(NamedTuple):
@@ -81,8 +84,7 @@ def check(
     bills = (json.loads(path.read_bytes()) for path in folder.glob("*.cdx.json"))
     packages = {_package(component) for bill in bills for component in bill["components"]}
     try:
-        if database is not None:
-            _check_age(database, packages, today)
+        exports = [*_exports(database, packages, today)] if database else []
         found = findings(packages, _scan(packages | _controls(packages), database), accepted)
     except Unchecked as error:
         return Verdict.UNCHECKED, f"unchecked on {today}: {error}\n"
@@ -92,7 +94,8 @@ def check(
         f"{verdict} on {today} by {'a local copy of OSV' if database else 'OSV'}: "
         f"{len(packages)} components, {stopping} of {len(found)} findings stop it"
     )
-    return verdict, "".join(f"{line}\n" for line in (summary, *sorted(map(str, found))))
+    lines = (summary, *sorted(map(str, found)), *exports, UNSEEN)
+    return verdict, "\n".join(lines) + "\n"
 
 
 def findings(
@@ -161,13 +164,22 @@ def _controls(packages: Collection[Package]) -> set[Package]:
         raise Unchecked(f"CONTROLS in gate.py has no package of {error}") from None
 
 
-def _check_age(database: Path, packages: Collection[Package], today: date) -> None:
+def _exports(database: Path, packages: Collection[Package], today: date) -> Iterator[str]:
+    """Describe each export that is needed. Raises Unchecked if one is missing, damaged or old."""
     for name in sorted({package.ecosystem.partition(":")[0] for package in packages}):
         file = database / "osv-scanner" / name / "all.zip"
         if not file.exists():
             raise Unchecked(f"{file} is missing")
-        if (today - date.fromtimestamp(file.stat().st_mtime)).days > DATABASE_DAYS:
-            raise Unchecked(f"{file} is older than {DATABASE_DAYS} days")
+        # The scanner skips advisories that it cannot read. And a copied file looks new.
+        try:
+            with zipfile.ZipFile(file) as export:
+                days = [json.loads(export.read(one))["modified"][:10] for one in export.namelist()]
+            newest = date.fromisoformat(max(days))
+        except (zipfile.BadZipFile, zlib.error, ValueError, KeyError, TypeError) as error:
+            raise Unchecked(f"{file} is empty or damaged: {error}") from None
+        if (today - newest).days > DATABASE_DAYS:
+            raise Unchecked(f"{file} is older than {DATABASE_DAYS} days: it ends on {newest}")
+        yield f"database of {name}: {len(days)} advisories until {newest}"
 
 
 def _scan(packages: Collection[Package], database: Path | None) -> Any:

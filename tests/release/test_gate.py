@@ -1,7 +1,6 @@
 """17.35: the gate, with the real scanner and a database of three real vulnerabilities."""
 
 import json
-import os
 import shutil
 import zipfile
 from datetime import date
@@ -11,7 +10,7 @@ from typing import Any
 import pytest
 
 from infra.release import components, gate
-from infra.release.__main__ import REPORT, SUMS, main
+from infra.release.__main__ import REPORT, SUMS, file_away, main
 from smartgw.installation.record import checksums, hash_files
 from tests.servers import free_port
 
@@ -31,6 +30,7 @@ def database(tmp_path: Path) -> Path:
         ranges = [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fixed}]}]
         advisory = {
             "id": name,
+            "modified": f"{date.today()}T00:00:00Z",
             "severity": [{"type": "CVSS_V3", "score": f"CVSS:3.1/{attack}/UI:N/S:U/C:H/I:H/A:H"}],
             "affected": [{"package": {"ecosystem": ecosystem, "name": package}, "ranges": ranges}],
         }
@@ -81,6 +81,7 @@ def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
     [
         "all.zip is missing",
         "older than 7 days",
+        "damaged",
         "not on the PATH",
         pytest.param("incomplete", marks=needs_scanner),
         pytest.param("out of reach", marks=[needs_scanner, pytest.mark.long]),
@@ -92,15 +93,22 @@ def test_nothing_passes_unchecked(
     """17.35: without a usable database the gate says so, and the candidate stays one."""
     folder, export = candidate(tmp_path), database / "osv-scanner/npm/all.zip"
     options = [f"--database={database}"]
+
+    def only_advisory(text: str) -> None:
+        with zipfile.ZipFile(export, "w") as file:
+            file.writestr("A.json", text)
+
     match fault:
         case "all.zip is missing":
             export.unlink()
         case "older than 7 days":
-            os.utime(export, (0, 0))
+            only_advisory('{"id": "A", "modified": "2020-01-01T00:00:00Z"}')
+        case "damaged":
+            only_advisory('{"id": "A", "modi')
         case "not on the PATH":
             monkeypatch.setenv("PATH", str(tmp_path))
         case "incomplete":
-            zipfile.ZipFile(export, "w").close()
+            only_advisory(json.dumps({"id": "A", "modified": f"{date.today()}T00:00:00Z"}))
         case "out of reach":
             monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{free_port()}")
             options = []
@@ -116,6 +124,16 @@ def test_a_changed_candidate_is_not_checked(
     (folder / "image.cdx.json").unlink()
     assert main(["gate", str(folder)]) == 1
     assert "not as built: image.cdx.json" in capsys.readouterr().err
+
+
+def test_the_latest_verdict_comes_first(tmp_path: Path) -> None:
+    """17.35: a refused candidate can pass later; a release keeps its name, and all reports."""
+    folder, names = candidate(tmp_path), []
+    for verdict in ("refused", "unchecked", "passed", "refused"):
+        folder = file_away(folder, gate.Verdict(verdict), verdict)
+        names.append(folder.name)
+    assert names == ["1.2.3-refused-1", "1.2.3-refused-1", "1.2.3", "1.2.3"]
+    assert (folder / REPORT).read_text().split() == ["refused", "passed", "unchecked", "refused"]
 
 
 CONTROL = gate.CONTROLS["PyPI"]

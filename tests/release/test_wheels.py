@@ -99,6 +99,13 @@ def test_releases_are_built_by_the_tools_that_are_tested() -> None:
         assert release[tool] == tested[tool]
 
 
+def test_the_requirements_are_for_every_python() -> None:
+    """17.33: they have hashes, and the backports that this Python does not need, but no tools."""
+    hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", artefacts.requirements(REPO)))
+    assert {"async-timeout", "backports-zstd", "linkify-it-py", "valkey"} <= hashed
+    assert not {"hatchling", "mypy", "pytest"} & hashed
+
+
 def test_nobody_is_told_to_install_by_name(source: Path) -> None:
     """17.33: on a public index, the project's name may be anybody's."""
     by_name = re.compile(r"install (-\S+ )*['\"`]?smart[-_]gateway")
