@@ -41,6 +41,8 @@ def main(argv: Sequence[str]) -> int:
         today = date.today()
         accepted = gate.read_accepted(Path(__file__).with_name("accepted.toml").read_text(), today)
         if args.command == "build":
+            if shutil.which("osv-scanner") is None:
+                _show("osv-scanner is not on the PATH, so this candidate will be unchecked")
             args.folder = build(args.python, args.image, args.out)
         verify(args.folder)
         verdict, report = gate.check(args.folder, args.database, accepted, today)
@@ -78,6 +80,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         plain = builder.wheel(source, out)
         builder.wheel(source / "hosts", out)
         artefacts.chart(clone, version, out)
+        shutil.copy(source / "docs/releases.md", out / "INSTALL.md")
         _show("listing the components")
         artefacts.components(builder, source, plain, out)
         for python in pythons:

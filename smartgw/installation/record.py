@@ -75,15 +75,20 @@ def differences(record: BuildRecord, root: Path = ROOT) -> dict[str, str]:
 def hash_files(folder: Path, root: Path) -> dict[str, str]:
     """Return the hashes of all files below `folder` but Python's caches, named from `root`."""
     return {
-        path.relative_to(root).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
+        path.relative_to(root).as_posix(): hashlib.sha256(_content(path)).hexdigest()
         for path in folder.rglob("*")
-        if path.is_file() and path.parent.name != "__pycache__"
+        if (path.is_file() or path.is_symlink()) and path.parent.name != "__pycache__"
     }
 
 
 def checksums(hashes: FileHashes) -> str:
     """Return the lines that `sha256sum` prints for these files, sorted by name."""
     return "".join(f"{hashes[name]}  {name}\n" for name in sorted(hashes))
+
+
+def _content(path: Path) -> bytes:
+    # A link to a folder counts too: Python would import it in place of a module.
+    return path.read_bytes() if path.is_file() else bytes(path.readlink())
 
 
 def _sources(root: Path) -> dict[str, str]:

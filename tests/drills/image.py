@@ -27,6 +27,7 @@ from tests.gateway import Cluster, Gateway
 from tests.generations import QUICK, end
 from tests.servers import Nats
 from tests.stores import BUCKET
+from tests.tls import TlsDownstream, serving_https
 
 REPO = Path(__file__).parents[2]
 BASE = "localhost/debian:bookworm-slim"
@@ -112,7 +113,8 @@ class Contained(Gateway):
         # At the same place inside and outside, for commands find the operator's token there.
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
-        super().__init__(cluster, {**QUICK, "state": state})
+        self.https_port, https = serving_https(self._data)
+        super().__init__(cluster, {**QUICK, **https, "state": state})
         for folder in (self.folder, cluster.nats.folder):
             folder.chmod(0o755)
         self.use(root, image)
@@ -121,7 +123,8 @@ class Contained(Gateway):
         """Start from this image from now on, with the same state."""
         self._image = image
         user = int(image["User"])
-        os.chown(self._data, user, user)
+        for path in (self._data, *self._data.iterdir()):
+            os.chown(path, user, user)
         folders = map(str, (root, self._data, self.folder, self.cluster.nats.folder))
         inside = ("unshare", "--mount", "sh", "-c", INSIDE, *folders)
         self._inside = [*inside, str(user), " ".join(image["Env"])]
@@ -240,14 +243,16 @@ def serves(root: Path, image: dict[str, Any]) -> int:
         gateway = Contained(cluster, root, image)
         cluster.start(gateway)
         host = cluster.host()
-        status, healthy = gateway.ask(host.hostname).status, gateway.is_healthy()
+        with TlsDownstream(("127.0.0.1", gateway.https_port), host.hostname) as client:
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            status, healthy = client.answer().status, gateway.is_healthy()
         compiled = json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
         code = end(gateway)
         sick = gateway.is_healthy()
     finally:
         cluster.stop()
         cluster.nats.stop()
-    print(f"answered {status}, healthy: {healthy}, compiled: {compiled}, exit code {code}")
+    print(f"answered {status} by HTTPS, healthy: {healthy}, compiled: {compiled}, exit code {code}")
     return int(status != 200 or not healthy or sick or not compiled or code != 0)
 
 

@@ -57,10 +57,12 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
     file = tmp_path / "smartgw/app.py"
     file.write_bytes(file.read_bytes()[:-1] + b" ")
     (tmp_path / "smartgw_dns/server.py").rename(tmp_path / "smartgw_dns/server.pyc")
+    (tmp_path / "smartgw/watch").symlink_to(tmp_path / "smartgw_dns")
     done = version(tmp_path, "--verify")
     assert done.returncode == 1
-    assert done.stdout.splitlines()[-3:] == [
+    assert done.stdout.splitlines()[-4:] == [
         "changed smartgw/app.py",
+        "added   smartgw/watch",
         "missing smartgw_dns/server.py",
         "added   smartgw_dns/server.pyc",
     ]

@@ -5,6 +5,7 @@ chooses. Python can restrict a context to one group only, so the ClientHello dec
 client gets. All clients support at least one of the cheap groups.
 """
 
+import contextlib
 import ssl
 from struct import Struct
 from typing import Final
@@ -13,7 +14,9 @@ _SECP256R1, _X25519, _X25519MLKEM768 = 23, 29, 4588
 GROUPS: Final = {_SECP256R1: "prime256v1"}
 """The groups that clients can use, by their numbers. A group without a name is OpenSSL's default
 for clients that have it."""
-if ssl.OPENSSL_VERSION_INFO >= (3,):
+# This takes OpenSSL 3, and a later Python than the 3.11.2 of Debian 12.
+with contextlib.suppress(ssl.SSLError, ValueError):
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ecdh_curve("X25519")
     GROUPS[_X25519] = "X25519"
 if ssl.OPENSSL_VERSION_INFO >= (3, 5):
     GROUPS[_X25519MLKEM768] = ""
