@@ -5,7 +5,7 @@ from tests.checks import Check, drill, pytest
 ROLLOUTS = (
     Check(
         "rollout-cases",
-        "Every step of a rollout, every caller and every right of the case files comes out right.",
+        "Every step of a rollout and every caller of the case files comes out right.",
         ("python", "-m", "tests.rollout_cases", "tests/data/bundles"),
     ),
     Check(
