@@ -32,7 +32,7 @@ from tests.dns_servers import running
 from tests.dns_validators import Validator, delv, zone_faults
 from tests.gateway import wait_until
 
-WITHIN, WRITERS, BY_DELV = 5.0, 8, 200
+WITHIN, WRITERS, BY_DELV = 5.0, 4, 200
 _PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
 
 

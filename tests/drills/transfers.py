@@ -119,6 +119,7 @@ def cost() -> bool:
             print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {cpu() - began:.1f} s CPU")
             return change, memory
 
+        rig.call("DELETE", ZONE)
         empty = gateway.rss()
         rig.call("PUT", f"{ZONE}/file", LARGE)
         wait_until(lambda: rig.call("GET", ZONE)["records"] > 100_000)
