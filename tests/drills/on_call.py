@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.cli import CommandError
+from smartgw.cli.demo_domain import DOMAIN
 from smartgw.cli.demo_faults import FAULTS, BrokenDemo
 from smartgw.cli.endpoint import ApiEndpoint, ask, done
 from tests.demos import Demo
@@ -60,6 +61,14 @@ def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
             present = [one for one in problems if one["resolved_at"] is None]
             found.append([one for one in present if one["id"] not in AMBIENT - {fault}])
     return found
+
+
+def has_own_domain(facts: Mapping[str, Any]) -> bool:
+    """Return whether the demo serves its custom domain."""
+    endpoint = ApiEndpoint(facts["clusters"][0]["internal"], facts["tokens"]["service"])
+    with suppress(CommandError):
+        return bool(done(ask(endpoint, "GET", f"/api/v3/apps/shop/domains/{DOMAIN}"))["served"])
+    return False
 
 
 def until(condition: Callable[[], bool]) -> float:
@@ -142,7 +151,9 @@ def main(argv: Sequence[str]) -> int:
         tempfile.TemporaryDirectory(prefix="smartgw-on-call-") as folder,
         Demo(Path(folder, ".demo"), "--port", "0") as demo,
     ):
-        demo.ready()
+        facts = demo.ready().facts()
+        # The demo proves its own domain after it is ready. A fault would interrupt that.
+        until(lambda: has_own_domain(facts))
         good = [prove(fault, demo, show=args.show) for fault in faults]
         demo.process.send_signal(signal.SIGINT)
         demo.process.wait(PATIENCE)

@@ -56,14 +56,19 @@ class Deletions:
 
     def _check_closed(self, desired: Desired, app_id: str) -> None:
         app = desired.app(app_id)
-        # One that cannot be read may be for few.
-        closed = app_key(app_id) in desired.records if app is None else (app.terms or OPEN).closed
+        closed = self._may_guard(desired, app_id) if app is None else (app.terms or OPEN).closed
         if closed and self._gateway.settings.apps == "announced":
             message = (
                 f"without its record, app {app_id} is open to everybody; retire it, or write "
                 'it with "callers": ["anyone"] first'
             )
             raise ApiError(409, "would_open", message)
+
+    def _may_guard(self, desired: Desired, app_id: str) -> bool:
+        """Return whether an unreadable record closes an app that has hosts in this cluster."""
+        return app_key(app_id) in desired.records and any(
+            app_id in host.apps for host in self._gateway.hosts()
+        )
 
 
 def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:

@@ -113,8 +113,9 @@ def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name
         made = put(service, kind, thing)
         assert made.status == 201, made.body
         spoil(cluster, kind.key(thing), value)
-        if name == "app":
-            # It may have been closed, and is not opened by this (14.3).
+        if name == "app" and number == 0:
+            # It may have been closed, and its hosts are not opened by this (14.3).
+            cluster.host(app=thing)
             wait_until(lambda path=path: service.call("GET", path).status == 404)  # type: ignore[misc]
             refused = service.call("DELETE", path)
             assert (refused.status, reason(refused)) == (409, "would_open")
