@@ -67,7 +67,9 @@ def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
 
 
 def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
-    """16.2: each fault is told with its file; good records are not stored (Traefik 10135)."""
+    """16.2: each fault is told with its file (Traefik 10135). Good records are not stored, so
+    nothing is left to undo (decK 664), and no change goes unreported (decK 1840).
+    """
     Path("a.json").write_text(json.dumps({"apps": {f"a{n}": {"limit": 0} for n in range(30)}}))
     Path("b.toml").write_text('delete = ["zones/x"]\n[apps.fine]\n[rules.nobody]\n')
     code, text = run("apply .")
