@@ -157,7 +157,11 @@ class Load:
         self.records: dict[str, dict[str, Any] | None] = {}
         self.over = False
         self._session = session
-        self._service = {"Authorization": f"Bearer {token}"}
+        self._service = {"Authorization": f"Bearer {token}", "Connection": "close"}
+
+    def keep_api_connections(self) -> None:
+        """Keep them from now on. As `BEFORE` ends, it can fail a call on such a connection."""
+        self._service.pop("Connection", None)
 
     async def at(self, gateway: Gateway) -> None:
         """Run the clients of one gateway's addresses until `over`."""
@@ -253,6 +257,8 @@ async def drill(fleet: Fleet) -> int:
         load = Load(session, fleet.token)
         clients = asyncio.gather(*map(load.at, fleet.gateways))
         for step, (number, python) in enumerate(steps):
+            if python == fleet.old:
+                load.keep_api_connections()
             print(f"{CLUSTERS[number]} goes {'up' if python == fleet.new else 'down'}", flush=True)
             await asyncio.gather(
                 load.probe(fleet.gateways[number], len(range(step, PROBES, len(steps)))),
