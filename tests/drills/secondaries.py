@@ -22,7 +22,7 @@ import dns.rdatatype
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.names import ASTERISK
-from smartgw_dns.zones.zone import DNAME, Match
+from smartgw_dns.zones.zone import DNAME, NS, Match, Zone
 from tests import dns_oracle
 from tests.dns.zones import wire
 from tests.dns_cases import records
@@ -124,6 +124,7 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
     final: list[tuple[str, str, str]] = []
     odd: set[tuple[str, str]] = set()
     catalog = Catalog.of(master.read(zone.text) for zone in zones)
+    nested = {one.origin for one in catalog if _has_hidden_cut(one)}
     asked = 0
 
     def judge(kind: str, good: bool, *about: object) -> None:
@@ -158,12 +159,20 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
         judge("delv", delv(ours, origin, anchors[origin], name, rdtype), name, rdtype)
     for server, port in (("smartgw", ours), *((one.name, one.port) for one in rig.followers)):
         with Validator(port, anchors) as resolver:
-            for _, name, rdtype in final:
+            for origin, name, rdtype in final:
+                if server == "pdns" and wire(origin) in nested:
+                    continue
                 if port == ours or (name, rdtype) not in odd:
                     judge(server, resolver.validates(name, rdtype), name, rdtype)
+    print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
     print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
     print(f"{asked} questions, {len(final)} through named for each server; faults: {dict(faults)}")
     return not faults.total()
+
+
+def _has_hidden_cut(zone: Zone) -> bool:
+    """Whether it has NS below a delegation, for which PowerDNS makes up an unsigned NSEC."""
+    return any(entry.get(NS) and zone.place(key).key != key for key, entry in zone.entries.items())
 
 
 def _is_odd(place: Match) -> bool:
