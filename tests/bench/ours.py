@@ -114,7 +114,7 @@ def forwarding(
     entry, *others = clusters_of(site.cluster, clusters + dead_owner, dead_owner=dead_owner)
     urls = {
         entry: f"http://127.0.0.1:{site.port}",
-        **dict.fromkeys(others, f"http://127.0.0.1:{nobody}"),
+        **{one: f"http://127.0.0.{place}:{nobody}" for place, one in enumerate(others, 1)},
         site.cluster: f"{'https' if tls else 'http'}://127.0.0.1:{port}",
     }
     seeds = {one: site.folder / f"{one}.seed" for one in urls}

@@ -78,6 +78,8 @@ def overview(rows: Sequence[Row]) -> str:
     proxies = tuple(dict.fromkeys(map(family, rows)))
     lines = []
     for case in dict.fromkeys(row.case for row in rows):
+        if case.startswith(("rules-", "callers-")):
+            continue  # they have tables of their own
         own = compared(rows, case, "smartgw")
         values = [_number(compared(rows, case, proxy)) for proxy in proxies]
         lines.append([case, *values, *(ratio(own, best(rows, case, proxy)) for proxy in OTHERS)])
