@@ -165,7 +165,7 @@ async def test_messages_that_take_long_are_answered_when_there_is_time(
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as made, connected(made) as (reader, writer):
         there_is = iter([True, False, False, *[True] * 9, False])
-        monkeypatch.setattr(made.responder, "_has_time", lambda: next(there_is, True))
+        monkeypatch.setattr(made.responder, "_has_time", lambda _, tcp: next(there_is, True))
         for ident in range(40):
             query = dns.message.make_query(f"n{ident}.z.", "A", id=ident, options=options).to_wire()
             writer.write(len(query).to_bytes(2, "big") + query)

@@ -97,7 +97,8 @@ def testssl(program: str, made: Site) -> set[str]:
     findings = json.loads(report.read_text())
     assert len(findings) > len(looks), findings
     passed = ("OK", "INFO", "LOW")
-    return {one["id"] for one in findings if one["severity"] not in passed}
+    # That one is about the OpenSSL of the tester itself.
+    return {one["id"] for one in findings if one["severity"] not in passed} - {"engine_problem"}
 
 
 def h2spec(program: str, made: Site) -> set[str]:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,12 @@ def statuses(gateway: Gateway, hostname: str, count: int, method: str = "GET") -
     with ThreadPoolExecutor(8) as pool:
         ask = partial(gateway.ask, hostname, "/", method, body=b"x" * 99 * (method == "POST"))
         return Counter(answer.status for answer in pool.map(lambda _: ask(), range(count)))
+
+
+def is_connected_to(port: int) -> bool:
+    """Return whether somebody has a connection to a port in the state ESTABLISHED or CLOSE_WAIT."""
+    rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+    return any(row[2].endswith(f":{port:04X}") and row[3] in ("01", "08") for row in rows)
 
 
 @pytest.fixture(params=[False, True], ids=["http", "raw"])
@@ -59,6 +66,8 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar)
     wait_until(lambda: gateway.state(half.host_id) == "healthy", what="the app's return")
     wait_until(lambda: gateway.ask(hostname).status == 200 and app.requests, what="its traffic")
     app.close()
+    # A write on a connection whose end is still on its way cannot be sent again (3.7).
+    wait_until(lambda: not is_connected_to(half.to_port), what="the end of its connections")
     assert statuses(gateway, hostname, 100, "POST") == {200: 100}
     wait_until(lambda: gateway.reason(half.host_id) == "app_unreachable", what="the app's end")
 
