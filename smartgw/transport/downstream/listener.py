@@ -256,7 +256,9 @@ class Listener:
         interval = _MEMORY_NEAR_INTERVAL if pressure.near else _MEMORY_INTERVAL
         # First of all: whatever fails below for want of memory is looked at again.
         self._timer = self.loop.call_later(interval, self._look)
-        if self._in_all - len(self._open) >= _ROOM_FOR_BATCHES and not pressure.near:
+        has_room = self._in_all - len(self._open) >= _ROOM_FOR_BATCHES and not pressure.near
+        # Handshakes take turns, so more of them would only lengthen each iteration.
+        if has_room and len(self.prefaces) < BATCH:
             self._acceptor.keep_up()
         before, now = pressure.high, self.loop.time()
         high = pressure.look(memory.resident())
