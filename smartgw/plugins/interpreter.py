@@ -43,8 +43,9 @@ class Headers:
         return ", ".join(self._read()[name.lower()])
 
     def __setitem__(self, name: str, value: str) -> None:
-        self._read()[name.lower()] = [str(value)]
         self.changes[name.lower()] = str(value)
+        if self._values is not None:
+            self._values[name.lower()] = [str(value)]
 
     def __delitem__(self, name: str) -> None:
         self._read().pop(name.lower(), None)
@@ -62,6 +63,7 @@ class Headers:
             for line in self._text.split("\r\n"):
                 name, _, value = line.partition(":")
                 self._values.setdefault(name.lower(), []).append(value.strip(" \t"))
+            self._values |= {name: [new] for name, new in self.changes.items() if new is not None}
         return self._values
 
 
@@ -184,7 +186,7 @@ def main(path: str, seconds: float, memory: int) -> None:
     while data := os.read(0, 1 << 18):
         *lines, buffer = (buffer + data).split(b"\n")
         for line in lines:
-            call = json.loads(line)
+            call = json.loads(line.decode())
             try:
                 signal.setitimer(signal.ITIMER_REAL, seconds)
                 result = json.dumps(answer_of(plugin, call))

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.errors import Reason
@@ -31,12 +32,13 @@ class CallPython(Ask):
     """Calls a function of a plugin file.
 
     The result is the JSON object that the process has answered, `{}` if the file has no such
-    function, or FAILED.
+    function, or FAILED. `encode` returns the line for the process. Most files have one function
+    only, so half of the calls never need it.
     """
 
     file: str
     hook: str
-    call: bytes
+    encode: Callable[[], bytes]
 
 
 FAILED: Final = "failed"
@@ -78,7 +80,7 @@ class PythonPlugin(Plugin):
         self._passes = on_failure == "pass"
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        return self._call("before_request", exchange, routed, {})
+        return self._call("before_request", exchange, routed, None)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
@@ -101,13 +103,7 @@ class PythonPlugin(Plugin):
         if response.reason is Reason.PLUGIN_FAILED or response.status < 200:
             return None
         error = response.reason is not None and response.body is not None
-        told = {
-            "status": response.status,
-            "reason": response.reason,
-            "response_fields": _text(b"\r\n".join(response.lines)),
-            "body": _text(response.body or b"") if error else None,
-        }
-        return self._call("error" if error else "response", exchange, routed, told)
+        return self._call("error" if error else "response", exchange, routed, response)
 
     def responded(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
@@ -127,8 +123,13 @@ class PythonPlugin(Plugin):
         return None
 
     def _call(
-        self, hook: str, exchange: "Exchange", routed: Routed, response: dict[str, Any]
+        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
     ) -> Ask:
+        return CallPython(self.file, hook, partial(self._encode, hook, exchange, routed, response))
+
+    def _encode(
+        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
+    ) -> bytes:
         request, found = exchange.request, routed.found
         target = request.target if routed.target is None else routed.target
         variables = {} if found is None else found.variables
@@ -144,9 +145,15 @@ class PythonPlugin(Plugin):
             "route": None if found is None else found.route.name,
             "variables": {name: _text(value) for name, value in variables.items()},
             "settings": self._settings,
-            **response,
         }
-        return CallPython(self.file, hook, json.dumps(call).encode())
+        if response is not None:
+            call |= {
+                "status": response.status,
+                "reason": response.reason,
+                "response_fields": _text(b"\r\n".join(response.lines)),
+                "body": _text(response.body or b"") if hook == "error" else None,
+            }
+        return json.dumps(call).encode()
 
     def _failure(self, what: str) -> PluginRefusal | None:
         """Return the error for the client, or None if the request may pass all the same."""

@@ -80,7 +80,7 @@ class PythonFiles:
         elif not process.has_room(self._settings.waiting):
             _log(logging.WARNING, asked.file, f"too many requests wait for {asked.file}")
             return FAILED
-        process.call((exchange, asked, then))
+        process.call((exchange, asked, then, asked.encode()))
         return None
 
     def retire(self) -> None:
@@ -162,7 +162,7 @@ class PythonFiles:
             return
         ready = process.hooks is not None
         self._failed(name, file, "took too long or ended" if ready else "does not start")
-        for place, (exchange, asked, then) in enumerate(calls):
+        for place, (exchange, asked, then, _) in enumerate(calls):
             result = self.call(exchange, asked, then) if ready and place else FAILED
             if result is not None:
                 then(exchange, result)

@@ -15,7 +15,8 @@ _AHEAD: Final = 16
 """Calls that are sent before they can begin. Others stay here, since their clients may leave."""
 
 Then = Callable[[Exchange, object], None]
-Call = tuple[Exchange, CallPython, Then]
+Call = tuple[Exchange, CallPython, Then, bytes]
+"""The last is the line for the process."""
 
 
 class PythonProcess(asyncio.SubprocessProtocol):
@@ -97,7 +98,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
                 if not self.calls:
                     self._await_next()
                 self.calls.append(call)
-                lines.append(call[1].call)
+                lines.append(call[3])
         if lines:
             stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(0))
             stdin.write(b"\n".join([*lines, b""]))
@@ -135,7 +136,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         for line in lines:
             try:
-                told = json.loads(line)
+                told = json.loads(line.decode())
             except ValueError:
                 told = None
             if self.hooks is None and isinstance(told, list):
