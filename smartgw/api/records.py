@@ -31,7 +31,7 @@ from smartgw.state.tenants.ownership import tenants_of
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
-_AT_ONCE: Final = 32
+_AT_ONCE: Final = 16
 """Rows that are looked at before traffic has its turn."""
 T = TypeVar("T")
 _UNKNOWN: Final = "the state is not known yet, for the bus has not been there"
