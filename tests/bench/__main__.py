@@ -57,7 +57,7 @@ SERVER_NAMES = (
     *(server.name for server in dns_stage.SERVERS if server.name != "smartgw"),
 )
 EPILOG = f"""\
-names are cases, proxies or DNS servers, patterns allowed; without any, all are measured.
+names are cases, proxies or DNS servers, patterns allowed; without any, all but the largest.
 cases:   {" ".join(NAMES[:5])}
          {" ".join(NAMES[5:])}
          {" ".join(DNS_NAMES)}
@@ -117,8 +117,9 @@ class Run:
         self.dns_rows: list[Row] = []
         self.limiter: dict[str, float] = {}
         self.skipped: dict[str, str] = {}
-        slow = {crowd.name for crowd in LARGEST} | {case.name for case in CASES if case.half_load}
-        usual = [name for name in ALL_NAMES if not (quick and name in slow)]
+        slow = {crowd.name for crowd in LARGEST}
+        slow |= {case.name for case in CASES if case.half_load and quick}
+        usual = [name for name in ALL_NAMES if name not in slow]
         self.cases = chosen(parsed.names, ALL_NAMES) or tuple(usual)
         named = chosen(parsed.names, [proxy.name for proxy in PROXIES])
         self.proxies = [

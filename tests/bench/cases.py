@@ -213,7 +213,7 @@ MANY = Crowd("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_0
 MANY_HOSTS = Crowd("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
 MOST = Crowd("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
 LARGEST = (MANY_HOSTS, MOST)
-"""Measured for our gateway only, and not by `--quick`: they take minutes to start."""
+"""Measured for our gateway only, and only if they are named: they take minutes to start."""
 CROWDS = (FEW, MANY, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
