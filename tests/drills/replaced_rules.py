@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tests.gateway import Cluster, Gateway
@@ -61,19 +62,23 @@ def main(seconds: int = SECONDS) -> int:
         ]
         for thread in threads:
             thread.start()
-        begun, written = time.monotonic(), 0
-        while time.monotonic() < begun + seconds:
-            written += 1
-            status, answer = first.internal(f"{path}/rules", "PUT", rules(written))
-            assert status == 200, answer
-            time.sleep(max(0.0, begun + written / PER_SECOND - time.monotonic()))
+        begun, written = time.monotonic(), seconds * PER_SECOND
+
+        def write(version: int) -> int:
+            time.sleep(max(0.0, begun + version / PER_SECOND - time.monotonic()))
+            return first.internal(f"{path}/rules", "PUT", rules(version))[0]
+
+        # Several, so that a slow answer does not lower the rate.
+        with ThreadPoolExecutor(4) as writers:
+            statuses = Counter(writers.map(write, range(1, written + 1)))
+        took = round(time.monotonic() - begun)
         ended.set()
         for thread in threads:
             thread.join()
         cluster.stop()
-    print(json.dumps({"written": written, "seen": len(versions)}))
+    print(json.dumps({"written": statuses[200], "seconds": took, "seen": len(versions)}))
     print(f"{found['two']} responses of two versions, {found['failed']} of {found.total()} failed")
-    return 1 if found["two"] or found["failed"] else 0
+    return 1 if found["two"] or found["failed"] or statuses[200] < written else 0
 
 
 if __name__ == "__main__":
