@@ -28,7 +28,7 @@ from tests.bench.cases import (
     CASES,
     CROWDS,
     IDLE,
-    LARGEST,
+    MANY_HOSTS,
     NAMES,
     RULED,
     TUNNEL,
@@ -117,7 +117,7 @@ class Run:
         self.dns_rows: list[Row] = []
         self.limiter: dict[str, float] = {}
         self.skipped: dict[str, str] = {}
-        slow = {crowd.name for crowd in LARGEST}
+        slow = {MANY_HOSTS.name}
         slow |= {case.name for case in CASES if case.half_load and quick}
         usual = [name for name in ALL_NAMES if name not in slow]
         self.cases = chosen(parsed.names, ALL_NAMES) or tuple(usual)
@@ -254,7 +254,7 @@ class Run:
                     (proxy, crowd)
                     for crowd in crowds
                     for proxy in proxies
-                    if crowd not in LARGEST or proxy.family == "smartgw"
+                    if crowd is not MANY_HOSTS or proxy.family == "smartgw"
                 ]
             )
             turns = [
