@@ -66,7 +66,9 @@ def main(seconds: int = SECONDS) -> int:
 
         def write(version: int) -> int:
             time.sleep(max(0.0, begun + version / PER_SECOND - time.monotonic()))
-            return first.internal(f"{path}/rules", "PUT", rules(version))[0]
+            # 409: the other writers of this record have overtaken it.
+            tries = (first.internal(f"{path}/rules", "PUT", rules(version))[0] for _ in range(20))
+            return next((status for status in tries if status != 409), 409)
 
         # Several, so that a slow answer does not lower the rate.
         with ThreadPoolExecutor(4) as writers:
@@ -76,7 +78,7 @@ def main(seconds: int = SECONDS) -> int:
         for thread in threads:
             thread.join()
         cluster.stop()
-    print(json.dumps({"written": statuses[200], "seconds": took, "seen": len(versions)}))
+    print(json.dumps({"writes": statuses, "seconds": took, "seen": len(versions)}))
     print(f"{found['two']} responses of two versions, {found['failed']} of {found.total()} failed")
     return 1 if found["two"] or found["failed"] or statuses[200] < written else 0
 
