@@ -65,8 +65,10 @@ class EventStream:
         while at < len(payload):
             if self._returned and payload[at] == _FEED:
                 self._returned = False
-                if self._hidden and at == begin and not self._held_size:
-                    begin += 1  # with the event that it ends
+                if self._hides and at == begin and not self._held_size:
+                    # It goes with the event that it ends, whatever becomes of the next.
+                    passing.append(b"" if self._hidden else b"\n")
+                    begin += 1
                 at += 1
                 continue
             self._returned = False
