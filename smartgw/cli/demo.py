@@ -476,7 +476,7 @@ ARGUMENTS = (
         type=between(0, 65535),
         default=8080,
         help="port of the first gateway, of the next ones upwards; where one is taken, another "
-        "that is free (default: 8080)",
+        "that is free; 0: any free ports for all parts (default: 8080)",
     ),
     argument("--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"),
     argument(

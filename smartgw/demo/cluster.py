@@ -355,6 +355,9 @@ def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]
     }
     for index, cluster_id in enumerate(CLUSTER_IDS[:count]):
         wanted = {name: number + index if number else 0 for name, number in first.items()}
+        if not port:
+            # Else a second demo could take the usual port of a part that is stopped for a moment.
+            wanted = dict.fromkeys(wanted, 0)
         used = {name: ports.choose(wanted[name], datagrams=name == "dns") for name in wanted}
         taken = (MovedPort(wanted[name], used[name]) for name in wanted)
         clusters.append(
