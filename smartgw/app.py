@@ -22,6 +22,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
 from smartgw.api.server import ApiListeners
+from smartgw.api.tenants.checks import tenant_checks
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.limits import RatesConfig
 from smartgw.config.load import Settings, split_host_port
@@ -47,7 +48,6 @@ from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
 from smartgw.readiness import Phase, Readiness, judge
 from smartgw.rollouts.service import Rollouts
-from smartgw.rollouts.writes import coming_apps
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
@@ -56,8 +56,6 @@ from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.shared import FollowedState, SharedState, reserved
 from smartgw.state.state import DiscoveryState, lag_families, lagging
 from smartgw.state.store import Store
-from smartgw.state.tenants.entitlements import Entitlements
-from smartgw.state.tenants.ownership import note_tenants
 from smartgw.state.vault import make_vault
 from smartgw.status import Facts, families, sections
 from smartgw.telemetry.counters import Counters, exported
@@ -256,8 +254,8 @@ class SmartGateway:
         if settings.state.sources:
             self._watch.on_report.append(apart.report)
         elif self.durable is not None:
-            self.durable.checks += Entitlements(coming_apps).check, self._watch.check_readable
-            self.durable.checks.append(note_tenants)
+            self.durable.checks += tenant_checks(self.hosts, self._trust, self.acceptance.has_file)
+            self.durable.checks.append(self._watch.check_readable)
         if self._shared is not None:
             self.rollouts = Rollouts(self, self._data_plane, self.durable, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.

@@ -12,7 +12,8 @@ from smartgw.cli.parser import argument, between
 HELP = "bound the apps, routes and plugins of tenants"
 EXAMPLES = f"""\
 An app names its tenant: smartgw apps set shop --tenant acme. A tenant without a record has no
-bounds. Lower bounds apply to what is written next.
+bounds. Lower bounds apply to what is written next. A tenant's own token gets hostnames without a
+proof, and the plugin python, only where a number or a list allows them.
 
 {WHERE}
 examples:

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from smartgw.callers.rights import UNBOUNDED, ServiceRights
 from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.records import Record
 
@@ -29,6 +30,7 @@ class Authorship:
         standing: the generations of the records that were already as it wants them.
         tenants: whose records it has written. None among them stands for the platform.
         ended: the call is over. Tasks that it has started write in nobody's name.
+        rights: those of its token. The bucket does not keep them.
     """
 
     author: str
@@ -39,6 +41,7 @@ class Authorship:
     standing: frozenset[int] = frozenset()
     ended: bool = False
     tenants: set[str | None] = field(default_factory=set)
+    rights: ServiceRights = UNBOUNDED
 
 
 AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)

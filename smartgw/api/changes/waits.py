@@ -36,7 +36,7 @@ class Waits:
         async def write(call: Call) -> Reply | web.StreamResponse:
             seconds, settings = _seconds(call), self._gateway.settings
             here = f"{settings.cluster}/{settings.gateway}"
-            by = Authorship(call.service.subject, call.request_id, here)
+            by = Authorship(call.service.subject, call.request_id, here, rights=call.service.rights)
             AUTHORSHIP.set(by)
             try:
                 reply = await do(call)

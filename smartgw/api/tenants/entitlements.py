@@ -39,10 +39,14 @@ class TenantWrite(Model):
     apps: _Bound | None = Field(default=None, examples=[10], description="Its apps.")
     routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
     hostnames: _Bound | None = Field(
-        default=None, examples=[0], description="Of each app. Proven domains do not count."
+        default=None,
+        examples=[0],
+        description="Of each app. Proven domains do not count. With null, only the platform adds them.",
     )
     plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
-        default=None, examples=[["headers", "limit"]], description="Plugins that its rules may use."
+        default=None,
+        examples=[["headers", "limit"]],
+        description="Plugins that its rules may use. With null, only the platform adds `python`.",
     )
 
 

@@ -43,7 +43,9 @@ class Entitlements:
             before = desired.record(key)
             _count(added, before, record)
             if isinstance(record, App) and record.hostnames:
-                _check_hostnames(desired, record)
+                tenant = desired.record(tenant_key(record.belongs_to))
+                if isinstance(tenant, Tenant) and tenant.hostnames is not None:
+                    check_hostnames(desired, record, tenant, tenant.hostnames)
             if isinstance(record, RulesHead) or _brings_rules(desired, record):
                 assert isinstance(record, RulesHead | App)
                 ruled.add(record.app_id)
@@ -84,13 +86,19 @@ def _count(apps: Counter[str], before: object, after: object) -> None:
             apps[record.belongs_to] += sign
 
 
-def _check_hostnames(desired: Desired, app: App) -> None:
-    tenant = desired.record(tenant_key(app.belongs_to))
-    if isinstance(tenant, Tenant) and tenant.hostnames is not None:
-        had = (desired.app(app.app_id) or App(app.app_id)).hostnames
-        if len(app.hostnames) > tenant.hostnames and {*app.hostnames}.difference(had):
-            remedy = "prove a domain with: smartgw domains add"
-            raise NotEntitled(tenant, f"may have {tenant.hostnames} hostnames an app; {remedy}")
+def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> None:
+    """Raise NotEntitled if an app gets a hostname without a proof, and has more than `most`."""
+    had = (desired.app(app.app_id) or App(app.app_id)).hostnames
+    if len(app.hostnames) > most and {*app.hostnames}.difference(had):
+        remedy = "prove a domain with: smartgw domains add"
+        raise NotEntitled(tenant, f"may have {most} hostnames an app; {remedy}")
+
+
+def rules_in(desired: Desired, app_id: str) -> tuple[list[Any], list[Any]]:
+    """Return the routes of an app and all entries of its plugins, as JSON values."""
+    rules: dict[str, Any] = json.loads(desired.rules(app_id) or b"{}")
+    routes = rules.get("routes") or []
+    return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
 
 
 def _brings_rules(desired: Desired, record: object) -> bool:
@@ -106,12 +114,10 @@ def _check_rules(desired: Desired, app_id: str) -> None:
     name, subject = desired.tenant_of(app_id), subject_of(rules_key(app_id))
     tenant = None if name is None else desired.record(tenant_key(name))
     if isinstance(tenant, Tenant):
-        rules: dict[str, Any] = json.loads(desired.rules(app_id) or b"{}")
-        routes = rules.get("routes") or []
+        routes, entries = rules_in(desired, app_id)
         if tenant.routes is not None and len(routes) > tenant.routes:
             bound = f"may have {tenant.routes} routes an app; the {subject} have {len(routes)}"
             raise NotEntitled(tenant, bound)
-        entries = (entry for owner in (rules, *routes) for entry in owner.get("plugins") or ())
         used = {plugin for entry in entries for plugin in entry}
         if tenant.plugins is not None and (others := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"

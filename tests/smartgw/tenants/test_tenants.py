@@ -120,6 +120,8 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
 
 def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
     """16.16: not by writing over it, moving it, deploying it, or through the operators' page."""
+    for name in ("acme", "beta"):
+        platform.done("PUT", f"tenants/{name}", {"hostnames": 1})
     platform.done("PUT", "apps/bank", {"hostnames": ["bank.example"]}, BETA)
     assert platform.done("PUT", "apps/shop", {}, ACME)["tenant"] == "acme"
     catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": "bank"}]}}}
@@ -138,6 +140,57 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
     code = platform.done("POST", "/page/write", token=token(may=["read"]))["code"]
     page = platform.done("POST", "/page/token", token=code)["token"]
     assert platform.call("DELETE", "apps/bank", token=page).outcome == (403, "not_allowed")
+
+
+def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tuple[int, str]]:
+    """Write an app by a PUT, a change and a rollout. Return the outcomes."""
+    change = {"apps": {app: body}}
+    return {
+        platform.call("PUT", f"apps/{app}", body, bearer).outcome,
+        platform.call("POST", "changes", change, bearer).outcome,
+        platform.call("POST", "changes", {**change, "rollout": "canary"}, bearer).outcome,
+    }
+
+
+def test_only_the_platform_ends_a_suspension(platform: Platform) -> None:
+    """16.16: a tenant neither writes over it, nor deletes the app, nor rolls it back."""
+    refused = 403, "not_allowed"
+    made = {"apps": {"spam": {"state": "retired"}}, "rules": {"spam": {}}}
+    platform.done("POST", "changes", made, ACME)
+    assert each_way(platform, ACME, "spam", {"state": "suspended"}) == {refused}
+    suspension = {"apps": {"spam": {"tenant": "acme", "state": "suspended"}}}
+    generation = platform.done("POST", "changes", suspension)["generation"]
+    for body in ({"state": "active"}, {"state": "retired"}, {"state": "suspended", "label": "x"}):
+        assert each_way(platform, ACME, "spam", body) == {refused}
+    for method, path, wanted in (
+        ("DELETE", "apps/spam", None),
+        ("POST", "changes", {"delete": ["apps/spam", "rules/spam"]}),
+        ("POST", "rollbacks", {"generation": generation, "force": True}),
+    ):
+        assert platform.call(method, path, wanted, ACME).outcome == refused
+    platform.done("GET", "apps/spam/rules")
+    platform.done("POST", "rollbacks", {"generation": generation})
+    assert platform.done("PUT", "apps/spam", {}, ACME)["state"] == "active"
+
+
+def test_an_app_without_a_record_is_not_free(platform: Platform) -> None:
+    """16.16: its id would bring a tenant its hosts, and its label its callers."""
+    app = platform.cluster.host().app
+    assert each_way(platform, ACME, app, {"label": "elsewhere"}) == {(409, "name_taken")}
+    assert each_way(platform, ACME, "thief", {"label": app}) == {(409, "name_taken")}
+    platform.done("PUT", f"apps/{app}", {}, token(tenants=["default"]))
+
+
+def test_hostnames_and_python_need_the_platform(platform: Platform) -> None:
+    """15.13, 16.16: without a record, a tenant keeps those that it was given, and adds none."""
+    bearer, names = token(tenants=["fresh"]), {"hostnames": ["www.fresh.example"]}
+    assert each_way(platform, bearer, "fresh", names) == {(403, "not_entitled")}
+    platform.done("PUT", "apps/fresh", {**names, "tenant": "fresh"})
+    platform.done("PUT", "apps/fresh", {**names, "limit": 5}, bearer)
+    path, rules = "apps/fresh/rules", {"plugins": [{"python": {"file": "absent.py"}}]}
+    assert platform.call("PUT", path, rules, bearer).outcome == (403, "not_entitled")
+    platform.done("PUT", "tenants/fresh", {"plugins": ["python"]})
+    assert platform.call("PUT", path, rules, bearer).outcome == (409, "missing_plugin")
 
 
 def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
@@ -193,7 +246,7 @@ def test_a_secret_reaches_the_app_and_nothing_else(
     host = platform.cluster.host(echo)
     path, fields = f"apps/{host.app}/rules", {"set": {"X-Key": "Bearer secret:stripe"}}
     rules = {"plugins": [{"headers": {"request": fields}}]}
-    platform.done("PUT", f"apps/{host.app}", {}, ACME)
+    platform.done("PUT", f"apps/{host.app}", {"tenant": "acme"})
     platform.done("PUT", "secrets/stripe", {"value": "hush-of-beta"}, BETA)
     assert platform.call("PUT", path, rules).outcome == (409, "unknown_secret")
     monkeypatch.setattr("sys.stdin", io.StringIO("hush-1\n"))

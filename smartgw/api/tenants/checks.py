@@ -1,0 +1,26 @@
+"""Puts together what the store checks about tenants at each write (contract 16.16)."""
+
+from collections.abc import Callable, Iterable, Iterator
+
+from smartgw.changes.refusals import HasFile
+from smartgw.rollouts.writes import coming_apps
+from smartgw.state.durable import ChangeCheck
+from smartgw.state.tenants.entitlements import Entitlements
+from smartgw.state.tenants.ownership import note_tenants
+from smartgw.state.tenants.self_service import SelfService
+from smartgw.trust import Trust
+from smartgw_hosts.registry.records import HostRecord
+
+
+def tenant_checks(
+    hosts: Callable[[], Iterable[HostRecord]], trust: Trust | None, has_file: HasFile
+) -> tuple[ChangeCheck, ...]:
+    """Return the checks. `trust` is None where hosts need no enrolment."""
+
+    def hosted() -> Iterator[str]:
+        for host in hosts():
+            yield from host.apps
+        for enrolment in () if trust is None else trust.current:
+            yield from enrolment.exact_apps
+
+    return SelfService(hosted, has_file).check, Entitlements(coming_apps).check, note_tenants

@@ -1,0 +1,90 @@
+"""Keeps the token of a tenant from what only the platform decides (contract 16.16).
+
+These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
+"""
+
+from collections.abc import Callable, Iterable
+
+from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.changes.refusals import HasFile, missing_plugin
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import ChangeRefused, NameTaken, authorship
+from smartgw.state.records import App, app_key
+from smartgw.state.rule_records import RulesHead
+from smartgw.state.tenants.entitlements import NotEntitled, check_hostnames, rules_in
+from smartgw.tenants.records import Tenant, tenant_key
+
+
+class NotAllowed(ChangeRefused):
+    """Only the platform may make this change."""
+
+    status = 403
+
+
+class SelfService:
+    """`check` is a `durable.ChangeCheck`.
+
+    `hosted` yields the apps that hosts announce, or that their enrolments name.
+    """
+
+    def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
+        self._hosted, self._has_file = hosted, has_file
+
+    def check(self, desired: Desired, change: StateChange) -> None:
+        """Raise ChangeRefused or NameTaken if the token of a tenant may not make a change."""
+        by = authorship()
+        if by is None or by.rights.sees(None):
+            return
+        after, _ = desired.after(change)
+        names: set[str] = set()
+        for key, record in change.items():
+            _check_suspension(desired.record(key), record)
+            if isinstance(record, App):
+                tenant = _tenant(desired, record.belongs_to)
+                check_hostnames(desired, record, tenant, tenant.hostnames or 0)
+                names |= _new_names(desired, record)
+            elif isinstance(record, RulesHead):
+                self._check_python(desired, after, record.app_id)
+        # An app without a record is the default tenant's.
+        if names and not by.rights.sees(DEFAULT_TENANT):
+            for name in sorted(names.intersection(self._hosted())):
+                raise NameTaken(name, name)
+
+    def _check_python(self, before: Desired, after: Desired, app_id: str) -> None:
+        """Plugins in Python are the operator's code. Entries that the app has may stay."""
+        had, has = (
+            [entry for entry in rules_in(state, app_id)[1] if "python" in entry]
+            for state in (before, after)
+        )
+        if all(entry in had for entry in has):
+            return
+        tenant = _tenant(after, after.tenant_of(app_id) or DEFAULT_TENANT)
+        if "python" not in (tenant.plugins or ()):
+            raise NotEntitled(tenant, "may not use the plugin python unless its record names it")
+        if file := missing_plugin(after, app_id, self._has_file):
+            message = f"rules of app {app_id}: the platform has no plugin {file}"
+            raise ChangeRefused("missing_plugin", message)
+
+
+def _check_suspension(before: object, after: object) -> None:
+    """The whole record stays: else its names could move to an app that is not suspended."""
+    for app, why in (
+        (before, "is suspended; only the platform can change or delete it"),
+        (after, "can be suspended by the platform only; to stop its traffic, retire it"),
+    ):
+        if isinstance(app, App) and app.state is AppState.SUSPENDED:
+            raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+
+
+def _new_names(desired: Desired, app: App) -> set[str]:
+    """Return the id and the label of an app, where it could take them from one without a record."""
+    names = {app.app_id}
+    if app.label is not None and desired.holder(app.label) is None:
+        names.add(app.label)
+    return {name for name in names if app_key(name) not in desired.records}
+
+
+def _tenant(desired: Desired, name: str) -> Tenant:
+    found = desired.record(tenant_key(name))
+    return found if isinstance(found, Tenant) else Tenant(name)
