@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -11,6 +12,8 @@ import aiohttp
 from smartgw.bundles.bundle import BUNDLE, GENERATION_FIELD, POLL_SECONDS
 from smartgw.config.load import Settings
 from smartgw.http_client import GivenAddresses
+from smartgw.tenants.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.tenants.records import token_digest
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 
@@ -47,7 +50,12 @@ class SourceClient:
         self._urls, self._token_file = [*state.sources], state.token_file
         self._path = f"/api/v3/gateways/{settings.gateway}"
         tls = ssl.create_default_context(cafile=state.tls_ca)
+        self._prover: CertificateProver | None = None
         if state.cert_file is not None:
+            try:
+                self._prover = CertificateProver(state.cert_file.read_bytes())
+            except (TypeError, ValueError) as error:  # the first: a key with a password
+                raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
             tls.load_cert_chain(state.cert_file)
         resolver = GivenAddresses(CachingResolver().resolve)
         self._session = aiohttp.ClientSession(
@@ -87,12 +95,15 @@ class SourceClient:
             token = (await asyncio.to_thread(self._token_file.read_text)).strip()
             if not token.isascii() or not token.isprintable():
                 raise SourceAway(f"{self._token_file} must have the token alone")
+            fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+            if self._prover is not None:
+                fields[PROOF_FIELD] = self._prover.proof(token_digest(token), time.time())
             async with self._session.request(
                 "GET" if body is None else "POST",
                 f"{url}{self._path}/{what}",
                 params=query,
                 data=body,
-                headers={"Authorization": f"Bearer {token}", "Content-Type": "application/json"},
+                headers=fields,
                 timeout=_POLL if body is None else _REPORT,
                 allow_redirects=False,
             ) as response:

@@ -78,11 +78,10 @@ class GatewayApart:
     def key(self) -> str:
         return gateway_key(self.gateway)
 
-    def accepts(self, digest: str, certificate: str | None, now: float) -> bool:
-        """Return whether a caller with these digests of token and certificate is this gateway."""
+    def accepts(self, digest: str, now: float) -> bool:
+        """Return whether the token with this digest is this gateway's."""
         is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
-        has_token = is_old or hmac.compare_digest(digest, self.digest)
-        return has_token and self.cert_sha256 in (None, certificate)
+        return is_old or hmac.compare_digest(digest, self.digest)
 
     def rotated(self, digest: str, now: float) -> "GatewayApart":
         """Return it with a new token. If the last new one was never used, only that one ends."""

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from smartgw.state.desired import Desired
 from smartgw.state.durable import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.tenants.certificate_proof import PROOF_FIELD, proves
 from smartgw.tenants.records import GatewayApart, gateway_key, token_digest
 
 Terminators = Sequence[IPv4Network | IPv6Network]
@@ -26,8 +27,13 @@ def calling_gateway(
 ) -> GatewayApart | None:
     """Return the gateway that the path of a request names, if it is the caller."""
     found = desired.record(gateway_key(request.match_info.get("gateway", "")))
-    shown = _token(request), _certificate(request, terminators)
-    return found if isinstance(found, GatewayApart) and found.accepts(*shown, time.time()) else None
+    token, now = _token(request), time.time()
+    if not isinstance(found, GatewayApart) or not found.accepts(token, now):
+        return None
+    pinned = found.cert_sha256
+    if pinned is None or pinned == _certificate(request, terminators):
+        return found
+    return found if proves(request.headers.get(PROOF_FIELD, ""), pinned, token, now) else None
 
 
 async def end_rotation(request: web.Request, durable: DurableState, caller: GatewayApart) -> None:

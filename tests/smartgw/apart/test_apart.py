@@ -19,6 +19,8 @@ import pytest
 from smartgw.bundles.bundle import BundleScope
 from smartgw.cli import main
 from smartgw.problems.report import GatewayReport
+from smartgw.tenants.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.tenants.records import token_digest
 from smartgw_certs.local import new_authority
 from tests.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.servers import Server
@@ -123,6 +125,33 @@ def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gate
     assert platform.call("GET", "apps", token=token).status == 401
 
 
+def client_certificate(pem: Path, kind: str = "ed25519") -> str:
+    """Write a certificate with its key. Return its digest."""
+    pem.touch(0o600)
+    request = f"req -x509 -subj /CN=edge -newkey {kind} -nodes -keyout -"
+    pem.write_bytes(subprocess.check_output(["openssl", *request.split()]))
+    der = subprocess.check_output(["openssl", "x509", "-in", pem, "-outform", "DER"])
+    return sha256(der).hexdigest()
+
+
+@pytest.mark.parametrize("kind", ["ed25519", "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"])
+def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, kind: str) -> None:
+    """16.9: no terminator is needed. A proof is for one token, and for a short time."""
+    own, other = tmp_path / "own.pem", tmp_path / "other.pem"
+    client_certificate(other, kind)
+    wanted = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
+    path, now = f"/api/v3/gateways/signs-{kind[:2]}", time.time()
+    token = platform.done("PUT", path, wanted)["token"]
+    prover, stranger = (CertificateProver(pem.read_bytes()) for pem in (own, other))
+    good, foreign = (one.proof(token_digest(token), now) for one in (prover, stranger))
+    forged = f"{good.rpartition('.')[0]}.{foreign.rpartition('.')[2]}"
+    untimely = (prover.proof(token_digest(token), now + off) for off in (-3600, 3600))
+    for proof in (good, foreign, forged, *untimely, prover.proof("0", now), "e30.e30.", "x"):
+        fields = f"Authorization: Bearer {token}", f"{PROOF_FIELD}: {proof}"
+        answer = platform.gateway.ask(issuing.API, f"{path}/bundle", "GET", *fields)
+        assert answer.status == (200 if proof == good else 401)
+
+
 class Terminator(Server):
     """nginx as the docs show it, in front of an internal listener."""
 
@@ -153,11 +182,7 @@ class Terminator(Server):
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="needs nginx")
 def test_a_client_certificate_through_nginx(platform: Platform, tmp_path: Path) -> None:
     """16.9: a trusted terminator tells it. The gateway has workers, and outlives a reload."""
-    (pem := tmp_path / "edge.pem").touch(0o600)
-    request = "req -x509 -subj /CN=edge-2 -newkey ed25519 -nodes -keyout -"
-    pem.write_bytes(subprocess.check_output(["openssl", *request.split()]))
-    der = subprocess.check_output(["openssl", "x509", "-in", pem, "-outform", "DER"])
-    wanted = {"tenants": ["acme"], "cert_sha256": sha256(der).hexdigest()}
+    wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
     made = platform.done("PUT", "gateways/edge-2", wanted)
     with Terminator(platform.url) as nginx:
         url = f"https://localhost:{nginx.port}"

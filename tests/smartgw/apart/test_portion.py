@@ -132,4 +132,4 @@ async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None
 def test_an_old_token_ends_after_a_day() -> None:
     """16.9: also if the new one was never used."""
     rotated = GatewayApart("edge", (), "old").rotated("lost", 0).rotated("new", 80_000)
-    assert [rotated.accepts("old", None, now) for now in (86_399, 86_400)] == [True, False]
+    assert [rotated.accepts("old", now) for now in (86_399, 86_400)] == [True, False]

@@ -1,0 +1,69 @@
+"""Lets a gateway apart show its client certificate to a source, over any listener (contract 16.9).
+
+Our listeners ask for no certificate in TLS. So a request carries a short-lived JWT, signed by the
+certificate's key. It has the certificate in `x5c`, and the digest of the gateway's token in `sub`.
+"""
+
+import base64
+from hashlib import sha256
+from typing import Any, Final
+
+PROOF_FIELD: Final = "Smartgw-Certificate"
+SKEW_SECONDS: Final = 300
+_TYPE: Final = "smartgw-certificate+jwt"
+_OF_CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
+
+
+class CertificateProver:
+    """Makes proofs for the certificate and key in some PEM. Raises ValueError without these."""
+
+    def __init__(self, pem: bytes) -> None:
+        from cryptography import x509
+        from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
+        certificate = x509.load_pem_x509_certificate(pem)
+        der = certificate.public_bytes(Encoding.DER)
+        self._head = {"typ": _TYPE, "x5c": [base64.b64encode(der).decode()]}
+        self._algorithm = _algorithm(certificate.public_key())
+        self._key: Any = load_pem_private_key(pem, None)
+
+    def proof(self, token_digest: str, now: float) -> str:
+        """Return the value of `PROOF_FIELD` for a request with this token."""
+        import jwt
+
+        claims = {"sub": token_digest, "iat": int(now)}
+        return jwt.encode(claims, self._key, self._algorithm, self._head)
+
+
+def proves(proof: str, pinned: str, token_digest: str, now: float) -> bool:
+    """Return whether the key of the certificate with the digest `pinned` has just made a proof."""
+    import jwt
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+
+    try:
+        head = jwt.get_unverified_header(proof)
+        der = base64.b64decode(head["x5c"][0], validate=True)
+        if head["typ"] != _TYPE or sha256(der).hexdigest() != pinned:
+            return False
+        key: Any = x509.load_der_x509_certificate(der).public_key()
+        claims = jwt.decode(proof, key, [_algorithm(key)], options={"verify_iat": False})
+        fresh = now - SKEW_SECONDS <= claims["iat"] <= now + SKEW_SECONDS
+        return bool(fresh and claims["sub"] == token_digest)
+    except (jwt.PyJWTError, x509.InvalidVersion, UnsupportedAlgorithm):
+        return False
+    except (LookupError, RecursionError, TypeError, ValueError):
+        return False  # not of the form above
+
+
+def _algorithm(key: object) -> str:
+    """The key decides on the algorithm, never a proof. Raises ValueError."""
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+    if isinstance(key, ed25519.Ed25519PublicKey):
+        return "EdDSA"
+    if isinstance(key, rsa.RSAPublicKey):
+        return "PS256"
+    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _OF_CURVES:
+        return _OF_CURVES[key.curve.name]
+    raise ValueError("its key must be Ed25519, RSA, P-256, P-384 or P-521")
