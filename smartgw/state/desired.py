@@ -41,7 +41,7 @@ from smartgw.state.rule_records import (
     rules_part_key,
 )
 from smartgw.state.zone_records import ZoneHead, ZonePart, origin_of_key
-from smartgw.tenants.records import SECRETS, Secret, secret_key
+from smartgw.tenants.records import SECRETS, GatewayApart, Secret, secret_key
 from smartgw.tenants.secret_names import secrets_in
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
@@ -197,6 +197,8 @@ class Desired:
         contested: the number of names that several apps claim.
         lift: see `generation`.
         rollouts: the id and the number of each piece of a rollout.
+        listed: the keys of the few records that writes look for, so that none walks all records.
+            These are secrets, rules that may name one, parts of rules, and gateways apart.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -209,6 +211,7 @@ class Desired:
     contested: int = 0
     lift: int = field(default=0, kw_only=True)
     rollouts: frozenset[tuple[str, int]] = field(default=frozenset(), kw_only=True)
+    listed: PersistentMap[str, None] = field(default_factory=PersistentMap, kw_only=True)
     summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
 
     @property
@@ -339,8 +342,8 @@ class Desired:
         return tuple(secret for secret in found if isinstance(secret, Secret))
 
     def using(self, secret_keys: Set[str]) -> Iterator[str]:
-        """Yield the apps whose rules name one of some secrets; O(n)."""
-        for app_id in (ruled_app(key) for key in self.records if key.startswith(RULES)):
+        """Yield the apps whose rules name one of some secrets."""
+        for app_id in (ruled_app(key) for key in self.listed if key.startswith(RULES)):
             if app_id is not None and not secret_keys.isdisjoint(self.secret_keys(app_id).values()):
                 yield app_id
 
@@ -445,6 +448,7 @@ class Draft:
         self._base = base
         self._records: MapBuilder[str, Stored | Skipped] = base.records.edit()
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
+        self._listed = base.listed.edit()
         self._total, self._newer = base.total, base.newer
         self._unreadable: set[str] | frozenset[str] = base.unreadable
         self._contested = base.contested
@@ -518,6 +522,7 @@ class Draft:
             self._contested,
             lift=self.lift,
             rollouts=self._rollouts,
+            listed=self._listed.done(),
             summed=self._base.summed,
         )
         if self._secrets:
@@ -560,6 +565,10 @@ class Draft:
             if (app_id := ruled_app(key) or app_of_key(key)) is not None:
                 self._apps.add(app_id)
         before, after = _record(old), _record(new)
+        if _is_listed(after):
+            self._listed.put(key, None)
+        else:
+            self._listed.drop(key)
         for record in (before, after):
             if isinstance(record, App):
                 self._apps.add(record.app_id)
@@ -615,6 +624,12 @@ class Draft:
     def _seniority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
+
+
+def _is_listed(record: Record | None) -> bool:
+    if isinstance(record, RulesHead):
+        return bool(record.parts or secrets_in(record.content))
+    return isinstance(record, (Secret, RulesPart, GatewayApart))
 
 
 def _read(entry: KeyValueEntry) -> Stored | Skipped:

@@ -34,7 +34,7 @@ from smartgw.rules.reader import MAX_BYTES
 from smartgw.rules.shadows import RouteAdvice, advice_on
 from smartgw.rules.table import RouteTable
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.durable import Conflict, DurableState, StateUnavailable
+from smartgw.state.durable import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw.state.records import RecordKind
 from smartgw.state.rule_records import (
     PLATFORM,
@@ -293,7 +293,13 @@ class RulesApi:
         except (Conflict, StateUnavailable) as error:
             raise not_stored(StateUnavailable(str(error))) from None
         head = RulesHead(app_id, content, tuple(part.name for part in parts))
-        reply = await self._records.put(call, head, subject)
+        try:
+            reply = await self._records.put(call, head, subject)
+        except (ApiError, ChangeRefused) as refused:
+            # Else a tenant could fill the state. After a 503 the head may yet be stored.
+            if refused.status != 503:
+                await _sweep(durable, app_id, frozenset(head.parts))
+            raise
         await _sweep(durable, app_id, before)
         return reply
 
@@ -426,8 +432,9 @@ async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> 
     needed = _parts(desired, app_id)
     needless = [
         key
-        for key, stored in desired.records.items()
+        for key in desired.listed
         if key.startswith(prefix)
+        and (stored := desired.stored(key)) is not None
         and (name := key.removeprefix(prefix)) not in needed
         and (name in before or time.time() - stored.time > ABANDONED)
     ]

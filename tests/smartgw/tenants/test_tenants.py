@@ -217,6 +217,21 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
     assert smartgw(platform, "tenants remove small") == 1
 
 
+def test_refused_rules_leave_no_parts(platform: Platform) -> None:
+    """16.2, 16.16: or a tenant could fill the state. A secret counts in the last part too."""
+    platform.done("PUT", "apps/large", {}, ACME)
+    routes = [{"name": f"r{n}", "match": [{"path": f"/{n:0200}"}]} for n in range(300)]
+    rules = {"routes": routes, "plugins": [{"headers": {"request": {"set": {"K": "secret:k"}}}}]}
+    assert platform.call("PUT", "apps/large/rules", rules, ACME).outcome == (409, "unknown_secret")
+    assert b"ruleparts." not in platform.done("GET", "bundle")
+    platform.done("PUT", "secrets/k", {"value": "v"}, ACME)
+    platform.done("PUT", "apps/large/rules", rules, ACME)
+    assert b"ruleparts." in platform.done("GET", "bundle")
+    assert platform.call("DELETE", "secrets/k", token=ACME).outcome == (409, "in_use")
+    platform.done("DELETE", "apps/large/rules", token=ACME)
+    platform.done("DELETE", "secrets/k", token=ACME)
+
+
 def test_a_tenant_registers_few_gateways(platform: Platform) -> None:
     """16.9: each costs the platform."""
     made = (platform.call("PUT", f"gateways/b{n}", {"tenants": ["beta"]}, BETA) for n in range(11))
