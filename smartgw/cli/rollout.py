@@ -26,6 +26,7 @@ examples:
   smartgw rollout r-12 promote     tell the next wave
   smartgw rollout r-12 abort       back to the old rules everywhere
   smartgw rollout r-12 --watch     wait for its end
+  smartgw rollout r-12 remove eu-1/gw-2
 """
 ARGUMENTS = (
     *GATEWAY,
@@ -34,9 +35,10 @@ ARGUMENTS = (
         "act",
         metavar="ACT",
         nargs="?",
-        choices=("start", "approve", "promote", "retry", "abort"),
-        help="start, approve, promote, retry or abort",
+        choices=("start", "approve", "promote", "retry", "abort", "remove"),
+        help="start, approve, promote, retry, abort or remove",
     ),
+    argument("gone", metavar="GATEWAY", nargs="?", help="to remove: one that will not come back"),
     argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
 )
 OPTIONS: Final = (
@@ -72,7 +74,10 @@ def run(args: argparse.Namespace) -> int:
         found = done(ask_any(gateways, "GET", _PATH)[1])
         tell(found, _table(found["rollouts"]), as_json=args.json)
         return 0
-    rollout = _ask(gateways, args.id, args.act)
+    if (args.act == "remove") != (args.gone is not None):
+        raise CommandError("only remove names a gateway: smartgw rollout ID remove CLUSTER/GATEWAY")
+    act = args.act if args.gone is None else f"remove?gateway={quote(args.gone, safe='')}"
+    rollout = _ask(gateways, args.id, act)
     waits = args.watch or args.act is not None
     if waits:
         rollout = _follow(gateways, rollout, to_the_end=args.watch)
@@ -184,7 +189,11 @@ def _lines(rollout: Shown) -> Iterator[str]:
     ]
     yield ""
     yield from listing(("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER"), rows, "no gateway is left")
-    steps = [f"smartgw rollout {rollout['id']} {act}" for act in rollout["acts"]]
+    acts = [*rollout["acts"]]
+    if acts:
+        silent = (one["gateway"] for one in rollout["gateways"] if one["answer"] == "silent")
+        acts += (f"remove {name}" for name in silent)
+    steps = [f"smartgw rollout {rollout['id']} {act}" for act in acts]
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
     elif rollout["state"] == "complete":

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from smartgw.problems.report import FORGOTTEN, MAX_GATEWAYS, SILENT, GatewayReport, ReportedRollout
-from smartgw.rollouts.core.machine import RolloutMachine
+from smartgw.rollouts.core.machine import ActRefused, RolloutMachine
 from smartgw.rollouts.core.progress import RolloutState, WaveAnswer
 from smartgw.rollouts.core.traffic import SideCount, total
 from smartgw.rollouts.rollout import Rollout, takes_part
@@ -100,7 +100,8 @@ class Hearing:
             # They may come back one by one.
             self.interrupt(now)
         for name in self.present(rollout.tenants, now):
-            machine.join(name)
+            if now - self._heard[name][1] < patience:  # else it may have been removed
+                machine.join(name)
         machine.compare(*self.traffic(rollout))
         for name in progress.members:
             if quiet[name] >= FORGOTTEN or self._has_left(name, rollout, now - lately):
@@ -112,6 +113,19 @@ class Hearing:
             machine.expire()
         if progress.state is RolloutState.PAUSED and self._is_sure(rollout, now - lately):
             machine.promote_if_due()
+
+    def remove(self, machine: RolloutMachine, rollout: Rollout, gateway: str, now: float) -> None:
+        """Take an operator's word that a silent gateway is gone. Raises ActRefused."""
+        progress, least = rollout.progress, min(SILENT, rollout.strategy.answer_within)
+        if progress.state.over:
+            raise ActRefused("over", f"the rollout is over: {progress.state}")
+        if gateway not in progress.members:
+            message = f"the rollout has no gateway {gateway!a}; write cluster/gateway"
+            raise ActRefused("not_in_rollout", message)
+        if self._quiet(gateway, now) < least:
+            message = f"{gateway} has not been silent for {least:g} s; drain it if it runs"
+            raise ActRefused("not_silent", message)
+        machine.leave(gateway)
 
     def _quiet(self, gateway: str, now: float) -> float:
         _, at = self._heard.get(gateway, (None, self._listening))

@@ -42,14 +42,20 @@ def written_by(rollout_id: str = "") -> Iterator[None]:
         _WRITER.reset(token)
 
 
-def split(desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
-    """Return the facts of a change, which are in force at once, and what is left to roll out."""
+def split(
+    desired: Desired, change: StateChange, *, announced: bool
+) -> tuple[StateChange, StateChange]:
+    """Return the facts of a change, which are in force at once, and what is left to roll out.
+
+    `announced`: apps without a record are served. Only then must a new one be closed at once.
+    """
     change = desired.differing(change)
     facts = {
         key: record if is_fact(key) else _with_facts(desired.record(key), record)
         for key, record in change.items()
+        if announced or is_fact(key) or key in desired.records
     }
-    rest = {key: record for key, record in change.items() if record != facts[key]}
+    rest = {key: record for key, record in change.items() if record != facts.get(key)}
     return {key: record for key, record in facts.items() if record != desired.record(key)}, rest
 
 

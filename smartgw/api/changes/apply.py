@@ -17,7 +17,7 @@ from smartgw.api.changes.document import (
     read_document,
 )
 from smartgw.api.changes.rights import authorise, sees_past
-from smartgw.api.changes.rollouts import RolloutsApi, at_once
+from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import (
@@ -184,7 +184,7 @@ class ApplyApi:
                 "generation": committed.generation,
                 "changed": changed,
                 "unchanged": len(document.wanted) - len(changed),
-                "advice": advice if rollout is None else advice + at_once(committed),
+                "advice": advice if rollout is None else advice + self._rollouts.at_once(committed),
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
             }

@@ -24,7 +24,7 @@ from smartgw.rollouts.core.machine import ActRefused, RolloutMachine, planned
 from smartgw.rollouts.core.pieces import FIRST
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.core.strategy import Strategy
-from smartgw.rollouts.leader import advance
+from smartgw.rollouts.leader import RolloutEvents, advance
 from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
 from smartgw.rollouts.service import Rollouts
 from smartgw.rollouts.writes import check_order, check_room, next_id, opening, split, written_by
@@ -50,6 +50,14 @@ class PromotedWave(Model):
     )
 
 
+class GoneGateway(Model):
+    """A gateway that will not come back."""
+
+    gateway: str = Field(
+        default="", max_length=600, examples=["eu-1/gw-2"], description="As the rollout names it."
+    )
+
+
 LIST = Operation(
     "list_rollouts",
     "GET",
@@ -71,6 +79,19 @@ SHOW = Operation(
     Access.SERVICE,
     (_SHOWN, _MISSING, _AWAY),
     about=About.TENANTS,
+)
+REMOVE = Operation(
+    "remove_from_rollout",
+    "POST",
+    f"{SHOW.path}/remove",
+    "Let a rollout go on without a gateway that is gone",
+    "It must have been silent for 60 s, or for `answer_within` if that is less: else 409 "
+    "`not_silent`. If it returns, it belongs to the last wave.",
+    "changes",
+    Access.SERVICE,
+    (_SHOWN, _MISSING, _REFUSED, _AWAY),
+    query=GoneGateway,
+    right=Right.ROLLOUT,
 )
 _ACTS: Final = {
     "approve": "The caller counts once. Its author gets 409 `own_change`.",
@@ -111,6 +132,7 @@ class RolloutsApi:
         self.bounds: tuple[Bound, ...] = (
             (LIST, self._list),
             (SHOW, self._show),
+            (REMOVE, self._remove),
             *((_operation(act), partial(self._act, act)) for act in _ACTS),
         )
 
@@ -131,7 +153,7 @@ class RolloutsApi:
 
         def pin(desired: Desired) -> StateChange:
             nonlocal made
-            made, (facts, rest) = None, split(desired, plan(desired))
+            made, (facts, rest) = None, self._split(desired, plan(desired))
             if not rest:
                 return facts
             check_order(desired, facts, rest)
@@ -165,6 +187,16 @@ class RolloutsApi:
         shown = None if made is None or dry_run else self._view(call, made)
         return Committed(stored.generation, whole.before, whole.change), shown
 
+    def at_once(self, committed: Committed) -> list[str]:
+        """Return a line for each record of a change whose facts do not wait for its rollout."""
+        facts, _ = self._split(committed.before, committed.change)
+        return [
+            f"{name_of(key)}: its facts are in force at once; an abort leaves them" for key in facts
+        ]
+
+    def _split(self, desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
+        return split(desired, change, announced=self._gateway.settings.apps == "announced")
+
     async def _list(self, call: Call) -> Reply:
         call.need()
         desired = self._parts()[0].desired
@@ -185,6 +217,15 @@ class RolloutsApi:
             if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
                 raise ActRefused("wave_open", f"wave {rollout.progress.wave} was told last")
 
+        return await self._steer(call, act, do)
+
+    async def _remove(self, call: Call) -> Reply:
+        def do(machine: RolloutMachine, rollout: Rollout) -> None:
+            self._parts()[1].hearing.remove(machine, rollout, call.query.gateway, time.monotonic())
+
+        return await self._steer(call, "remove", do, removed=call.query.gateway)
+
+    async def _steer(self, call: Call, act: str, do: RolloutEvents, **about: str) -> Reply:
         durable, _ = self._parts()
         try:
             await durable.look()
@@ -199,7 +240,7 @@ class RolloutsApi:
             told = (
                 one.progress.model_dump(mode="json", include=members) for one in (before, after)
             )
-            subject = {"rollout": after.id}
+            subject = {"rollout": after.id, **about}
             await self._audit.note(call.service, call.request_id, f"rollout.{act}", subject, *told)
         return Reply(self._view(call, after))
 
@@ -244,14 +285,6 @@ class RolloutsApi:
         if durable is None or rollouts is None:
             raise no_state()
         return durable, rollouts
-
-
-def at_once(committed: Committed) -> list[str]:
-    """Return a line for each record of a change whose facts do not wait for its rollout."""
-    facts, _ = split(committed.before, committed.change)
-    return [
-        f"{name_of(key)}: its facts are in force at once; an abort leaves them" for key in facts
-    ]
 
 
 def _summary(call: Call, rollout: Rollout, desired: Desired) -> dict[str, Any]:

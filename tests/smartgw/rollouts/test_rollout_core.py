@@ -11,7 +11,7 @@ from smartgw.errors import Reason
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.report import GatewayReport, ReportedRollout
 from smartgw.problems.traffic_history import TrafficHistory
-from smartgw.rollouts.core.machine import ACTS, RolloutMachine, planned
+from smartgw.rollouts.core.machine import ACTS, ActRefused, RolloutMachine, planned
 from smartgw.rollouts.core.strategy import Strategy
 from smartgw.rollouts.core.traffic import MISROUTED
 from smartgw.rollouts.hearing import Hearing
@@ -128,6 +128,19 @@ def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
     led.at(1, "b", leaving=True)
     assert led.at(100, then) == "paused"
     assert ("c/b" in led.rollout.progress.members) == stays
+
+
+def test_a_killed_gateway_can_be_removed() -> None:
+    """16.11: it counts no more, until it returns."""
+    led = Led(answer_within=20)
+    machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
+    with pytest.raises(ActRefused, match="not been silent"):
+        led.hearing.remove(machine, led.rollout, "c/c", 19)
+    led.hearing.remove(machine, led.rollout, "c/c", 20)
+    led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
+    for now, speakers in ((21, "ab"), (22, "abc")):
+        assert led.at(now, speakers) == "paused"
+        assert [*led.rollout.progress.members] == [f"c/{one}" for one in speakers]
 
 
 def test_a_change_that_nobody_tries_is_not_promoted() -> None:

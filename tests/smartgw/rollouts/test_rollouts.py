@@ -153,6 +153,20 @@ def test_apps_come_and_go_by_waves(pair: Pair, app: str) -> None:
     assert served(pair, app) + served(pair, fresh) == [{"404"}, {"404"}, {"new"}, {"new"}]
 
 
+def test_an_abort_leaves_nothing_of_a_new_closed_app(pair: Pair) -> None:
+    """16.14: where only registered apps are served, a record would serve it before its rules."""
+    fresh = pair[0].cluster.host().app
+    change = {"apps": {fresh: {"callers": ["keys"]}}, "rules": {fresh: marked("new")}}
+    rollout = Rolling(pair[0], only(pair[1]), **change)
+    key = call(pair[0], "POST", "keys?wait=30", {"apps": [fresh]})["key"]
+    rollout.reach("paused", "start")
+    assert served(pair, fresh) == [{"404"}, {"401"}]
+    asked = f"{fresh}.{BASE_DOMAIN}", "/", "GET", f"Authorization: Bearer {key}"
+    assert [one.ask(*asked).status for one in pair] == [404, 200]
+    rollout.reach("rolled_back", "abort")
+    assert reason(call(pair[0], "GET", f"apps/{fresh}")) == "unknown_app"
+
+
 def test_two_rollouts_have_their_own_callers(pair: Pair, app: str) -> None:
     """16.10, 16.11: one of the plugins for all apps, and one of an app's rules."""
     own = Rolling(pair[0], HALF, rules={app: marked("new")})

@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 
+from smartgw.cli import main
 from smartgw.probes.core.nonce import PATH
 from tests.gateway import BASE_DOMAIN, wait_until
-from tests.rolling import STICKY, Rolling, marked, register, served
+from tests.rolling import STICKY, Rolling, acquainted, marked, name_of, register, served
 from tests.smartgw.api import issuing
 from tests.tenanted import Platform, platform_of
 
@@ -102,3 +103,20 @@ def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -
     own.reach("complete", "promote")
     foreign.reach("complete", "promote")
     assert served(both, "shop") == [{"new"}, {"new"}]
+
+
+@pytest.mark.long
+def test_it_completes_without_a_removed_gateway() -> None:
+    """16.11: one that was killed would hold it up for an hour."""
+    with platform_of() as own:
+        other = own.cluster.gateway(own.settings)
+        acquainted([own.gateway, other])
+        strategy = {"strategy": "immediate", "max_failures": 1, "answer_within": 5}
+        rollout = Rolling(own.gateway, strategy, apps={"late": {}})
+        other.kill()
+        rollout.act("start")
+        wait_until(lambda: "silent" in str(rollout.shown()["gateways"]))
+        assert rollout.act("remove?gateway=c1/typo") == "not_in_rollout"
+        command = ["rollout", rollout.id, "remove", name_of(other)]
+        assert main([*command, "--endpoint", own.url, "--token", issuing.token()]) == 0
+        assert rollout.shown()["state"] == "complete"
