@@ -82,12 +82,15 @@ def canary(gateways: Sequence[Gateway], app: str, change: str) -> bool:
         if not good
     )
     hit = {user for _, _, user, good in asked if not good}
-    strays = [user for user in hit if not has_new_rules(rollout.id, user, 10)]
+    # 16.10 fixes the hash. Of so few callers it takes 10 % give or take 0.7, by the rollout's id.
+    tenth = {user for user in CALLERS if has_new_rules(rollout.id, user, 10)}
+    strays = hit - tenth
     shown, after = rollout.shown(), versions(gateways)
     print(
         f"{len(gateways)} gateways, {change}: {shown['state']} in wave {shown['wave']} after "
         f"{back - begun:.0f} s ({shown['why']}); of {len(asked):,} requests failed {dict(failed)}; "
-        f"{len(hit) / len(CALLERS):.1%} of the callers saw an error; same versions: "
+        f"{len(hit) / len(CALLERS):.1%} of the callers saw an error, {len(strays)} of them "
+        f"outside the canary's {len(tenth) / len(CALLERS):.1%}; same versions: "
         f"{after[0] == before[0]}; generation {before[1]} -> {after[1]}",
         flush=True,
     )

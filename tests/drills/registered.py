@@ -105,7 +105,8 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     paced: Paced | None = None
     faults: list[str] = []
     try:
-        with alone(cluster, _changes(args, bucket=None)) as small:
+        # Not `alone`: it would go on to follow the bucket, on the core of the one that we measure.
+        with Gateway(cluster, _changes(args, bucket=None)) as small:
             before_rss = small.rss()
         ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
         began = time.monotonic()
