@@ -41,7 +41,7 @@ class TenantWrite(Model):
     hostnames: _Bound | None = Field(
         default=None,
         examples=[0],
-        description="Of each app. Proven domains do not count. With null, only the platform adds them.",
+        description="Of each app, beside proven domains. With null, only the platform adds any.",
     )
     plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
         default=None,

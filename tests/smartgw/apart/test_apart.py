@@ -153,15 +153,19 @@ def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, k
 
 
 class Terminator(Server):
-    """nginx as the docs show it, in front of an internal listener."""
+    """nginx as the docs show it, in front of an internal listener. One field is `passed` on."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, passed: str) -> None:
         super().__init__()
         authority = new_authority("sources", "localhost", time.time())
         chain, key = authority.sign(["localhost"], time.time())
         (self.folder / "ca.pem").write_bytes(authority.root)
         (self.folder / "server.pem").write_bytes(chain + key)
         (shown,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+        if passed == PROOF_FIELD:
+            shown = shown.replace("Client-Cert", "Unused")
+        else:
+            shown = shown.replace("proxy_pass", f'proxy_set_header {PROOF_FIELD} ""; proxy_pass')
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         (self.folder / "nginx.conf").write_text(
             "daemon off; master_process off; pid pid; events {} http { access_log off;"
@@ -180,11 +184,14 @@ class Terminator(Server):
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="needs nginx")
-def test_a_client_certificate_through_nginx(platform: Platform, tmp_path: Path) -> None:
-    """16.9: a trusted terminator tells it. The gateway has workers, and outlives a reload."""
+@pytest.mark.parametrize("passed", ["Client-Cert", PROOF_FIELD])
+def test_a_client_certificate_through_nginx(
+    platform: Platform, tmp_path: Path, passed: str
+) -> None:
+    """16.9: a terminator tells it, or the gateway does. That has workers, and outlives a reload."""
     wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
     made = platform.done("PUT", "gateways/edge-2", wanted)
-    with Terminator(platform.url) as nginx:
+    with Terminator(platform.url, passed) as nginx:
         url = f"https://localhost:{nginx.port}"
         edge = gateway_apart(platform.cluster, made, [url], processes={"workers": 2})
         files = f'[state]\ncert_file = "{pem}"\ntls_ca = "{nginx.folder}/ca.pem"'
