@@ -30,6 +30,9 @@ WINDOW: Final = 32
 FIRST_WINDOW: Final = 256
 """Messages on their way at once, which are parsed in one go while requests wait; and as long as
 nothing is known that could be served."""
+BACKLOG: Final = 100
+"""With more writes still to come, they are handled without pauses. With pauses, fewer than 1,000
+pass in a second, and a suspension behind a large import would wait for minutes."""
 GENTLY: Final = 0.004
 """Seconds before half a window more of the whole is asked for, where nothing waits for it: 4,000
 records a second, which traffic does not feel."""
@@ -67,7 +70,7 @@ class BucketConsumer:
 
     def __init__(self, bus: Bus, bucket: str, name: str, inbox: str, seen: int) -> None:
         self.name = name
-        self.window = FIRST_WINDOW if bus.queue.hurry else WINDOW
+        self.window = WINDOW
         self.pause = 0.0
         self.seen = seen
         self.count = self.pending = 0
@@ -170,6 +173,7 @@ class BucketFollower:
         self._tail: BucketConsumer | None = None
         self._sweep: BucketConsumer | None = None
         self._lost: asyncio.Future[None] | None = None
+        self._first = False
         self._task: asyncio.Task[None] | None = None
         self._log = RateLimitedLogger(30.0, _log)
         self.fault = "the bucket has not been read yet"
@@ -263,9 +267,9 @@ class BucketFollower:
                 await self._until(self.reach(bucket.revision))
             else:
                 # Before anything is known, nothing is served that could be held up.
-                self._bus.queue.hurry = not self._taker.holds
+                self._bus.queue.hurry = self._first = not self._taker.holds
                 await self._read_all(replace=True)
-            self._bus.queue.hurry = False
+            self._bus.queue.hurry = self._first = False
             if self._tail is not None:
                 self._tail.window = WINDOW
             self.counters["sessions"] += 1
@@ -279,7 +283,7 @@ class BucketFollower:
                     await self._read_all(replace=False)
                     due = time.monotonic() + self._later()
         finally:
-            self._bus.queue.hurry = False
+            self._bus.queue.hurry = self._first = False
             self._lost.cancel()
             self._close(self._tail)
             self._tail = None
@@ -425,6 +429,8 @@ class BucketFollower:
         name = f"gw-{secrets.token_hex(8)}"
         start = None if after is None else after + 1
         reader = BucketConsumer(self._bus, self._name, name, self._inbox, after or 0)
+        if self._first:
+            reader.window = FIRST_WINDOW
         created = await self._ask(*jetstream.consumer_question(self._name, name, start))
         pending = created.get("num_pending")
         reader.pending = pending if type(pending) is int else 0
@@ -448,6 +454,8 @@ class BucketFollower:
             if reader is None:
                 return  # of a consumer that was given up
             reader.arrived(where)
+            if not reader.pause:
+                self._bus.queue.hurry = self._first or reader.pending > BACKLOG
             entry = jetstream.entry(
                 self._name, delivery.subject, delivery.payload, delivery.headers, where
             )
