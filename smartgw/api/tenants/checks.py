@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Iterable, Iterator
 
+from smartgw.api.tenants.self_service import SelfService
 from smartgw.changes.refusals import HasFile
 from smartgw.rollouts.writes import coming_apps
 from smartgw.state.durable import ChangeCheck
 from smartgw.state.tenants.entitlements import Entitlements
 from smartgw.state.tenants.ownership import note_tenants
-from smartgw.state.tenants.self_service import SelfService
 from smartgw.trust import Trust
 from smartgw_hosts.registry.records import HostRecord
 
