@@ -4,7 +4,7 @@ The lines that a checksum covers are kept sorted and joined, in pieces. A change
 pieces, so the next version costs little more than SHA-256 itself.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from hashlib import sha256
@@ -12,6 +12,9 @@ from typing import Final
 
 VERSION_DIGITS: Final = 24
 _PIECE_LINES: Final = 128
+_PIECES_AT_ONCE: Final = 64
+"""About a MiB. Each step gives up the GIL, and a busy event loop keeps that for 5 ms. But all
+pieces at once need fresh pages, which cost more than SHA-256."""
 
 RecordValues = Mapping[str, bytes | None]
 """The stored values of records by their keys. None deletes a record."""
@@ -26,8 +29,10 @@ class _Collection:
 
     @cached_property
     def sha256(self) -> str:
-        # In one call: each gives up the GIL, and a busy event loop keeps it for 5 ms.
-        return sha256(b"".join(self.pieces)).hexdigest()
+        digest = sha256()
+        for start in range(0, len(self.pieces), _PIECES_AT_ONCE):
+            digest.update(b"".join(self.pieces[start : start + _PIECES_AT_ONCE]))
+        return digest.hexdigest()
 
     def changed(self, lines: Mapping[bytes, bytes]) -> "_Collection":
         """Return the collection with these lines by key. An empty line deletes."""
@@ -36,8 +41,13 @@ class _Collection:
         for key, line in lines.items():
             by_piece.setdefault(bisect_right(pieces, key, 1, key=_key) - 1, {})[key] = line
         for number in sorted(by_piece, reverse=True):
-            before = {_key(line): line for line in pieces[number].splitlines(keepends=True)}
-            after = sorted(filter(None, (before | by_piece[number]).values()))
+            before = pieces[number].splitlines(keepends=True)
+            edited = [*before, *by_piece[number].values()]
+            for key in by_piece[number]:
+                at = bisect_left(before, key)
+                if at < len(before) and _key(before[at]) == key:
+                    edited[at] = b""
+            after = sorted(filter(None, edited))
             count += len(after) - len(before)
             size = _PIECE_LINES if len(after) > 2 * _PIECE_LINES else 2 * _PIECE_LINES
             pieces[number : number + 1] = [

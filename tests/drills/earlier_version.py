@@ -107,7 +107,8 @@ def cost(folder: Path, apps: int) -> tuple[str, bool]:
         wait_until(lambda: all(gateway.ready() for gateway in gateways), 600)
         while max(_spent(gateways, 0, 5)) > 0.1:
             pass  # the first copy on disk and the first version are a part of the start
-        idle = [spent / 10 * (WRITES / PER_SECOND + 5) for spent in _spent(gateways, 0, 10)]
+        # Long, for an error in it is multiplied.
+        idle = [spent / 30 * (WRITES / PER_SECOND + 5) for spent in _spent(gateways, 0, 30)]
         busy = _spent(gateways, WRITES, 5)
     each = [1000 * (spent - rest) / WRITES for spent, rest in zip(busy, idle, strict=True)]
     ratios = each[2] / each[0], each[3] / each[1]
