@@ -176,8 +176,9 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
     answer = change(gateways, args.app, changed, query)
     app = done(answer, (200, 201))
     names = ", ".join(app["served"]) or "no hostname"
-    what = "registered" if answer.status == 201 else "is"
-    return conclude(args, app, [f"{args.app} {what} {app['state']}, served as {names}"])
+    what = "is registered and" if answer.status == 201 else "is"
+    where = "served as" if app["state"] == "active" else "and keeps"
+    return conclude(args, app, [f"{args.app} {what} {app['state']}, {where} {names}"])
 
 
 def _named(args: argparse.Namespace) -> dict[str, Any]:

@@ -39,7 +39,7 @@ def answer(operation: str, call: Mapping[str, Any]) -> ModelAnswer:
 
 
 def _whole(value: object, status: int = 200) -> ModelAnswer:
-    return ModelAnswer(status, "application/json", (json.dumps(value).encode(),))
+    return ModelAnswer(status, "application/json", (f"{json.dumps(value)}\n".encode(),))
 
 
 def _stream(events: Iterator[bytes]) -> ModelAnswer:

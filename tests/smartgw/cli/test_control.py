@@ -99,7 +99,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
         *("apps", "set", "shop", "--origins", "https://a.example", "--limit", "60"),
         *("--labels", "tier=gold", "--own-cors", "no"),
     )
-    assert (code, out) == (0, "shop registered active, served as shop.smart-app.test\n")
+    assert (code, out) == (0, "shop is registered and active, served as shop.smart-app.test\n")
     # What is not named stays.
     code, out, _ = await run("apps", "set", "shop", "--hostnames", "shop.example.com")
     assert out == "shop is active, served as shop.smart-app.test, shop.example.com\n"
