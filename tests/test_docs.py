@@ -161,6 +161,13 @@ def test_pages_are_in_plain_words(path: Path) -> None:
     )
 
 
+def test_the_index_names_every_page() -> None:
+    """Docs: each page can be found from docs/README.md."""
+    index = REPO / "docs/README.md"
+    linked = {index.name, *re.findall(r"\]\((.+?)\)", index.read_text())}
+    assert {path.name for path in PAGES if path.parent == index.parent} <= linked
+
+
 @pytest.mark.parametrize("page", PARTS)
 def test_what_code_makes_is_up_to_date(page: str) -> None:
     """Docs: the worked examples and the metrics are what `python -m tests.docs_made` writes."""
@@ -613,34 +620,33 @@ def lines(text: str) -> list[str]:
 
 
 def test_the_tour_of_the_readme_works(demo: Demo) -> None:
-    """README: each line of the tour does what its comment says, as printed."""
-    (tour,) = re.findall(r"```sh\n(.*?)```", section("README.md", "## A tour"), re.DOTALL)
+    """README, docs/tour.md: each line of the tour does what its page says, as printed."""
     expected = [
         ("/echo", r'"method": ?"GET"'),
-        ("/sse", r"data: "),
         ("8080/counter", r'"count": ?1'),
         ("8081/counter", r'"count": ?2'),
-        ("nobody", r"HTTP/1.1 404 .*unknown_host"),
-        ("smartgw owner", r"shop"),
         ("smartgw status", r"CLUSTER.*\neast .*1 of 1 ready"),
         ("smartgw page", r"http://127\.0\.0\.1:\d+/#code="),
         ("smartgw explain", r"shop"),
-        ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),
+        ("/sse", r"data: "),
+        ("nobody", r"HTTP/1.1 404 .*unknown_host"),
+        ("/readyz", r'"ready":true'),
+        ("smartgw owner", r"shop"),
+        ("apps suspend", r"suspended"),
+        ("apps resume", r"active"),
+        ("wiki", r'"host_id": ?"laptop"'),
         (".demo/canary.toml", r"in force"),
         ("beta=1", r'"method": ?"GET"'),
         ("rules shop --remove", r"no rules"),
-        ("wiki", r'"host_id": ?"laptop"'),
+        ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),
+        ("domains add", r"shop\.example\.test is served by shop"),
+        ("Host: shop.example.test", r'"method": ?"GET"'),
         ("chat.header", r"You said: hello there"),
         ("smartgw models", r"mirror=chat:1"),
         ("v1/models", r'"id": "mirror"'),
         ('"model": "mirror"', r"You said: there hello"),
-        ("apps suspend", r"suspended"),
-        ("apps resume", r"active"),
-        ("domains add", r"shop\.example\.test is served by shop"),
-        ("Host: shop.example.test", r'"method": ?"GET"'),
-        ("/readyz", r'"ready":true'),
     ]
-    typed = lines(tour)
+    typed = shell(section("README.md", "## A tour") + read("tour.md"))
     assert len(typed) == len(expected)
     for line, (mark, pattern) in zip(typed, expected, strict=True):
         assert mark in line
@@ -718,14 +724,12 @@ def test_a_gateway_runs_as_the_readme_shows(tmp_path: Path) -> None:
         "SMARTGW_HOST_BUS": f"nats://127.0.0.1:{terminal.ports['4222']}",
     }
     (tmp_path / "smartgw.toml").write_text(terminal.real(text))
-    install, *typed, ask = shell(page)
-    assert install.startswith("python3 -m venv")
+    *typed, ask = shell(page)
     try:
         for line in typed:
             if line.startswith("nats-server"):
                 line = line.replace("-a", f"-p {terminal.ports['4222']} -a")
-            if not line.startswith("pip "):
-                terminal.succeed(line)
-        wait_until(lambda: " 200 " in terminal.type(ask)[1], within=60, what=ask)
+            terminal.succeed(line)
+        assert terminal.type(ask) == (0, "hello\n")
     finally:
         terminal.stop()
