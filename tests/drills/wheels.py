@@ -20,6 +20,7 @@ from infra.release.__main__ import REPORT, build
 from infra.release.artefacts import call, environment
 from smartgw.installation.record import hash_files
 from tests import test_docs
+from tests.servers import free_port
 
 MOST_SDK_KIB, MOST_GATEWAY_MIB, MOST_SECONDS = 200, 15, 300
 
@@ -48,18 +49,33 @@ def install(release: Path, python: str, work: Path) -> int:
         join_with_plain_wheel(demo, release, python)
     finally:
         demo.stop()
+    serve_one_domain(Path(tempfile.mkdtemp(dir=work)))
     (sdk,) = release.glob("smart_gateway_sdk-*.whl")
     imports = "import smartgw_hosts.agent, smartgw_hosts.middleware, smartgw_hosts.write_guard"
     call(environment(python, work / "sdk", sdk), "-I", "-c", imports)
     kib = sdk.stat().st_size / 2**10
     mib = max(wheel.stat().st_size for wheel in release.glob("*.whl")) / 2**20
     print(
-        f"installed and an app served in {seconds:.0f} s, the tour works, compiled: {compiled}; "
-        f"SDK {kib:.0f} KiB, gateway {mib:.1f} MiB"
+        f"installed and an app served in {seconds:.0f} s, the tour and `smartgw proxy` work, "
+        f"compiled: {compiled}; SDK {kib:.0f} KiB, gateway {mib:.1f} MiB"
     )
     return int(
         not compiled or seconds > MOST_SECONDS or kib >= MOST_SDK_KIB or mib >= MOST_GATEWAY_MIB
     )
+
+
+def serve_one_domain(folder: Path) -> None:
+    """Type README's `smartgw proxy`, with a local name and free ports. Raises AssertionError."""
+    (line,) = test_docs.shell(test_docs.section("README.md", "## One app at one domain"))
+    line = line.replace("example.com", "localhost")
+    terminal = test_docs.Terminal(folder)
+    terminal.ports = {port: str(free_port()) for port in ("80", "443", "3000")}
+    try:
+        terminal.type("python3 -m http.server 3000 --bind 127.0.0.1 &")
+        terminal.type(f"{line} --http-port 80 --https-port 443 &")
+        terminal.succeed("curl --fail --insecure https://shop.localhost:443/")
+    finally:
+        terminal.stop()
 
 
 def join_with_plain_wheel(demo: test_docs.Demo, release: Path, python: str) -> None:
