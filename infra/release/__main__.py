@@ -84,7 +84,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
         _show("listing the components")
         artefacts.components(builder, source, plain, out)
         for python in pythons:
-            _show(f"compiling the wheel for {call(python, '--version')}, a minute or two")
+            _show(f"compiling the wheel for {call(python, '--version')}, a few minutes")
             Builder(python, source, work).wheel(source, out, compiled=True)
         if base:
             _show("building the image, some minutes")

@@ -44,7 +44,7 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
         work = Path(self._work.name)
         tools = {"hatchling": metadata.version("hatchling")}
         if self._compiles():
-            self.app.display_waiting("compiling the data path takes a minute or two ...")
+            self.app.display_waiting("compiling the data path takes a few minutes ...")
             compiler.build(work / native.LIBRARY / native.place().name)
             tools |= compiler.versions()
             build_data.update(pure_python=False, tag=wheel_tag(work))
