@@ -15,6 +15,8 @@ DNS_UDP, DNS_TCP = "dns-udp", "dns-tcp"
 
 UNSENT_BYTES = 131_072
 """What the kernel holds of an answer beyond what the client's window lets it send."""
+_TCP_NOTSENT_LOWAT = 25
+"""Linux's number. Pythons that are built for old systems too, such as conda's, lack the name."""
 
 
 class BadActivation(OSError):
@@ -136,7 +138,7 @@ def acquire(
         # megabytes for a client that does not read, in long turns of the loop; how much is on its
         # way to one that does is not bounded by it. A Unix socket that was passed has no such.
         with contextlib.suppress(OSError):
-            listener.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+            listener.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
     return found
 
 

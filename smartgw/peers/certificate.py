@@ -5,9 +5,9 @@ The directory of clusters lists the valid keys.
 """
 
 import datetime
-import os
 import ssl
 
+from smartgw.transport.downstream.certificates import load
 from smartgw_hosts.protocol.identity import Identity
 
 # RFC 5280 4.1.2.5: for a certificate that ends when its key does. Nobody looks at either.
@@ -24,13 +24,7 @@ def receiving(identity: Identity, cluster: str) -> ssl.SSLContext:
     context.num_tickets = 0
     # Others could make a handshake cost 300 times as much, and strangers may begin one.
     context.set_ecdh_curve(_GROUP)
-    # Only a file is taken; one without a name is on no disk and ends with this function.
-    descriptor = os.memfd_create("smartgw-link", os.MFD_CLOEXEC)
-    try:
-        os.write(descriptor, _pem(identity, cluster))
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
+    load(context, _pem(identity, cluster))
     return context
 
 

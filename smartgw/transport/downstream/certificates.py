@@ -3,6 +3,7 @@
 A context takes 20 KiB and a millisecond, so 10,000 certificates do not slow down the start.
 """
 
+import ctypes
 import os
 import ssl
 import time
@@ -13,6 +14,9 @@ from typing import Final
 from smartgw.transport.downstream.key_exchange import GROUPS, read_hello, restrict
 from smartgw_certs.choice import Certificate, CertificateIndex, choose
 
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+"""Pythons that are built for old systems too, such as conda's, lack `os.memfd_create`."""
+_MFD_CLOEXEC: Final = 1
 _MAX_CONTEXTS: Final = 1_000
 _CIPHERS: Final = (
     "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
@@ -148,7 +152,10 @@ class ServerCertificates:
 def load(context: ssl.SSLContext, pem: bytes) -> None:
     """Load a PEM certificate and its key from memory into a context."""
     # Only a file is taken; one without a name is on no disk and ends with this function.
-    descriptor = os.memfd_create("smartgw-tls", os.MFD_CLOEXEC)
+    descriptor = _LIBC.memfd_create(b"smartgw-tls", _MFD_CLOEXEC)
+    if descriptor < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
     try:
         with open(descriptor, "wb", closefd=False) as file:
             file.write(pem)
