@@ -1,7 +1,7 @@
 """Encodes an answer once for all names that share it."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import dns.exception
 import dns.flags
@@ -11,10 +11,11 @@ import dns.rdatatype
 import dns.rrset
 
 from smartgw_dns.dnssec.proofs import prove
+from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.query import HEADER, TYPE_AND_CLASS
 from smartgw_dns.zones.catalog import ANY, Answer, Catalog, Owned
 from smartgw_dns.zones.names import ASTERISK, name_of, starts
-from smartgw_dns.zones.zone import CNAME, DNAME, RRSIG, Fit, Match, Zone
+from smartgw_dns.zones.zone import CNAME, DNAME, NSEC, RRSIG, Fit, Match, Zone
 
 MOST_BYTES = 65_535
 # Beyond these dnspython takes longer than for 45 requests: it looks for each end of a name in a
@@ -23,6 +24,22 @@ _MOST_LABELS, _MOST_RECORDS = 12, 50
 _LAST_TARGET = 0x3FFF
 _AA, _TC = int(dns.flags.AA), int(dns.flags.TC)
 _NOTHING = (0, 0, 0), b""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenGap:
+    """An answer still lacks the proof that `zone` does not have the name of the question.
+
+    The proof goes at its end, unless it begins with one of the NSEC records that are `present`.
+    """
+
+    zone: SignedZone
+    present: tuple[bytes, ...]
+
+    @property
+    def records(self) -> int:
+        """The number of records in a proof."""
+        return 1 + len(self.zone.signing.keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +54,7 @@ class EncodedAnswer:
         zone: None if the answer is for one name only. Otherwise it is also for all names of this
             length with the same `place`. These differ in their first label, and have no entry in
             the zone and no zone of their own.
+        gap: None if the answer is complete.
     """
 
     flags: int
@@ -46,6 +64,14 @@ class EncodedAnswer:
     short_body: bytes
     account: object
     zone: Zone | None = None
+    gap: OpenGap | None = None
+
+    def closed(self, proof: bytes) -> "EncodedAnswer":
+        """Return the records to send, given the proof for `gap`."""
+        if self.gap is None or proof.startswith(self.gap.present):
+            return self
+        whole = (self.counts[0], self.counts[1] + self.gap.records, 0), self.body + proof
+        return EncodedAnswer(self.flags, *whole, *whole, self.account)
 
 
 def write_for(
@@ -53,18 +79,29 @@ def write_for(
 ) -> tuple[EncodedAnswer, bool]:
     """Encode the answer for a name, if possible for all names with the same length and `place`.
 
-    Also return whether the answer may be cached for these. With `dnssec` it has proofs, which
-    hold only for names between the same two neighbours.
+    Also return whether the answer may be cached for these. With `dnssec` it has proofs, except
+    for its `gap`.
     """
     account = account_of(place, qtype)
     alike = _alike(qname, place)
     if alike is not None:
         answer = catalog.lookup_wire(alike, qtype)
         if _serves_all(answer, place) and not _shows(answer, alike, place):
-            return write(prove(answer, qname) if dnssec else answer, alike, account, zone), True
+            if not (dnssec and isinstance(zone, SignedZone)) or place.fit is Fit.CUT:
+                return write(prove(answer) if dnssec else answer, alike, account, zone), True
+            if not answer.glue:
+                return _write_open(answer, alike, account, zone), True
     answer = catalog.lookup_wire(qname, qtype)
-    own = write(prove(answer, qname) if dnssec else answer, qname, account)
+    own = write(prove(answer) if dnssec else answer, qname, account)
     return own, len(place.key) == len(qname) and place.fit in (Fit.EXACT, Fit.CUT)
+
+
+def _write_open(answer: Answer, alike: bytes, account: object, zone: SignedZone) -> EncodedAnswer:
+    """Encode an answer for all gaps. It has no optional addresses, so that a proof can follow."""
+    proven = prove(replace(answer, additional=()), first_gap=False)
+    written = write(proven, alike, account, zone)
+    present = (o.rrset.records(o.owner)[0] for o in proven.authority if o.rrset.rdtype == NSEC)
+    return written if written.flags & _TC else replace(written, gap=OpenGap(zone, tuple(present)))
 
 
 def account_of(place: Match, qtype: int) -> object:

@@ -14,9 +14,16 @@ import dns.message
 import dns.rcode
 
 from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_ours, server_cookie
-from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.dnssec.gaps import GapProofs
 from smartgw_dns.dnssec.signed_zone import SignedZone
-from smartgw_dns.encoded_answer import MOST_BYTES, EncodedAnswer, account_of, write, write_for
+from smartgw_dns.encoded_answer import (
+    MOST_BYTES,
+    EncodedAnswer,
+    OpenGap,
+    account_of,
+    write,
+    write_for,
+)
 from smartgw_dns.query import HEADER, IN, OPT_BYTES, TYPE_AND_CLASS, Edns, Query, other, plain
 from smartgw_dns.rates import Rates, RateVerdict
 from smartgw_dns.zones.catalog import (
@@ -50,10 +57,9 @@ _REFUSED = write(OFF_ZONE, b"\0", "refused")
 _NOT_OURS = write(OFF_ZONE, b"\0", "not ours")
 _UNKNOWN = write(UNKNOWN, b"\0", "unknown")
 _CUT = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
-_Known = tuple[bytes, bytes, int, Fit, int, bytes | None]
+_Known = tuple[bytes, bytes, int, Fit, int, bool]
 """What a written answer is kept by: zone, place, type, fit, length of the name. The apex of a zone
-is a name of the zone above, too, which answers for its DS. The last is the result of `_gap`, or
-None without the DO bit.
+is a name of the zone above, too, which answers for its DS. The last is the DO bit.
 """
 Transfer = Iterator[bytes | None]
 """The messages of a zone transfer. None stands for a short step of work without a message."""
@@ -71,6 +77,25 @@ class SignedQueries(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class _Splice:
+    """How the response of a family takes the proof for the gap of each name.
+
+    Attributes:
+        above: the rank of the name without its first label.
+        head: the header after the id, which counts the proof.
+        body, opt: the parts before and after the proof.
+        room: the most octets of a proof that fits.
+    """
+
+    gap: OpenGap
+    above: bytes
+    head: bytes
+    body: bytes
+    opt: bytes
+    room: int
+
+
+@dataclass(frozen=True, slots=True)
 class _Family:
     """A cached response for all queries that differ only in their id and first label.
 
@@ -79,6 +104,7 @@ class _Family:
         rest: the part after the question.
         account: the group for rate limiting.
         entries, zones: names in these need another answer.
+        splice: None if the response is complete.
     """
 
     head: bytes
@@ -86,20 +112,7 @@ class _Family:
     account: object
     entries: BytesMap[Entry]
     zones: BytesMap[Zone]
-
-
-@dataclass(frozen=True, slots=True)
-class _SignedFamilies:
-    """The families of a query whose proof depends on the neighbours of its name.
-
-    Attributes:
-        above: the rank of the name without its first label.
-        by_gap: by the result of `_gap`.
-    """
-
-    order: NameOrder
-    above: bytes
-    by_gap: dict[bytes, _Family]
+    splice: _Splice | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +149,10 @@ class Responder:
         # Three ways to an answer, each slower and for more questions than the one before: by the
         # packet but for its id, by the packet but for its first label, too, and by what decides.
         self._packets: dict[bytes, tuple[bytes, object]] = {}
-        self._families: dict[bytes, _Family | _SignedFamilies] = {}
-        self._family_count = 0
+        self._families: dict[bytes, _Family] = {}
         self._written: dict[_Known, EncodedAnswer] = {}
         self._written_bytes = 0
+        self._gaps = GapProofs()
         self._seen: set[int] = set()
         self.odd = self.unread = 0
         self._slice, self._spent = 0, 0.0
@@ -151,9 +164,10 @@ class Responder:
 
     @catalog.setter
     def catalog(self, catalog: Catalog) -> None:
+        self._gaps.follow(self._catalog, catalog)
         self._catalog = catalog
         self._packets.clear()
-        self._forget_families()
+        self._families.clear()
         self._forget_written()
         self._seen.clear()
 
@@ -184,9 +198,6 @@ class Responder:
             return None
         key = packet[HEADER:end].lower()
         family = self._families.get(_family_key(packet, key, end))
-        if isinstance(family, _SignedFamilies):
-            ranked = family.above + label_rank(key[1 : key[0] + 1])
-            family = family.by_gap.get(family.order.floor(ranked))
         if (
             family is None
             or family.entries.get(key) is not None
@@ -194,6 +205,14 @@ class Responder:
         ):
             return None
         question = packet[HEADER : end + TYPE_AND_CLASS]
+        if (splice := family.splice) is not None:
+            gap = splice.gap
+            proof = self._gaps.kept(gap.zone, splice.above + label_rank(key[1 : key[0] + 1]))
+            if proof is None:
+                return None
+            if not proof.startswith(gap.present):
+                whole = b"".join((splice.head, question, splice.body, proof, splice.opt))
+                return (whole, family.account) if len(proof) <= splice.room else None
         return family.head + question + family.rest, family.account
 
     def _datagram(self, packet: bytes, address: str, verdict: RateVerdict | None) -> bytes | None:
@@ -232,12 +251,14 @@ class Responder:
             signed = self.signed.respond(packet, query, address, room, tcp=False)
             if isinstance(signed, bytes):
                 return signed
-        whole = self.message(query, written, address, most, cut=verdict is not _ANSWER)
-        if verdict is _ANSWER and may_keep and written is not None:
+        if verdict is not _ANSWER or written is None:
+            return self.message(query, written, address, most, cut=True)
+        whole = self.message(query, self._closed(written, query), address, most)
+        if may_keep:
             if written.zone is None:
                 self._keep(packet[2:], (whole[2:], account))
             else:
-                self._keep_family(packet, query, whole, written.zone, account)
+                self._keep_family(packet, query, written, written.zone, most)
         return whole
 
     def tcp(
@@ -284,32 +305,24 @@ class Responder:
         self._packets[asked] = answer
 
     def _keep_family(
-        self, packet: bytes, query: Query, whole: bytes, zone: Zone, account: object
+        self, packet: bytes, query: Query, written: EncodedAnswer, zone: Zone, most: int
     ) -> None:
         key = query.qname.lower()
         end = HEADER + len(key)
-        if self._family_count >= _MOST_FAMILIES:
-            self._forget_families()
-        self._family_count += 1
-        family = _Family(
-            whole[2:HEADER],
-            whole[end + TYPE_AND_CLASS :],
-            account,
-            zone.entries,
-            self._catalog.zones,
-        )
         asked = _family_key(packet, key, end)
-        if isinstance(zone, SignedZone) and query.edns is not None and query.edns.dnssec_ok:
-            known = self._families.get(asked)
-            if not isinstance(known, _SignedFamilies):
-                known = self._families[asked] = _SignedFamilies(zone.order, rank(parent(key)), {})
-            known.by_gap[_gap(zone, key)] = family
-        else:
-            self._families[asked] = family
-
-    def _forget_families(self) -> None:
-        self._families.clear()
-        self._family_count = 0
+        if asked in self._families:
+            return
+        if len(self._families) >= _MOST_FAMILIES:
+            self._families.clear()
+        whole = self.message(query, written, "", most)  # without a cookie, any address will do
+        head, rest, splice = whole[2:HEADER], whole[end + TYPE_AND_CLASS :], None
+        if (gap := written.gap) is not None and not int.from_bytes(head[:2]) & _TC:
+            counted = head[:6] + (written.counts[1] + gap.records).to_bytes(2) + head[8:]
+            body, opt = written.body, rest[len(written.body) :]
+            splice = _Splice(gap, rank(parent(key)), counted, body, opt, most - len(whole))
+        self._families[asked] = _Family(
+            head, rest, written.account, zone.entries, self._catalog.zones, splice
+        )
 
     def _keep_written(self, known: _Known, written: EncodedAnswer) -> None:
         self._written_bytes += len(written.body) + len(written.short_body)
@@ -350,7 +363,17 @@ class Responder:
     def _look(self, query: Query) -> EncodedAnswer | None:
         """Return the answer to a question, or None if there is nothing to look up."""
         found = self._seek(query)
-        return self._write(found, query) if isinstance(found, _Sought) else found
+        written = self._write(found, query) if isinstance(found, _Sought) else found
+        return written and self._closed(written, query)
+
+    def _closed(self, written: EncodedAnswer, query: Query) -> EncodedAnswer:
+        """Return an answer with the proof for the gap of this query's name, if it needs one."""
+        if written.gap is None:
+            return written
+        zone, key = written.gap.zone, query.qname.lower()
+        proof = self._gaps.kept(zone, rank(key))
+        self.odd += proof is None
+        return written.closed(proof or self._gaps.make(zone, key))
 
     def _seek(self, query: Query) -> EncodedAnswer | _Sought | None:
         """Return the cached answer to a question, or where to find it.
@@ -372,10 +395,8 @@ class Responder:
         # What has not this type at all is told alike of every type that is not there.
         lacks = _lacks(place, key, qtype) or self._leads_nowhere(place, qname, qtype)
         kind = 0 if lacks and qtype not in (NSEC, RRSIG) else qtype
-        gap = None
-        if query.edns is not None and query.edns.dnssec_ok:
-            gap = b"" if place.fit is Fit.EXACT else _gap(zone, key)
-        known = (zone.origin, place.key, kind, place.fit, len(qname), gap)
+        dnssec = query.edns is not None and query.edns.dnssec_ok
+        known = (zone.origin, place.key, kind, place.fit, len(qname), dnssec)
         return self._written.get(known) or _Sought(zone, place, known, account_of(place, qtype))
 
     def _leads_nowhere(self, place: Match, qname: bytes, qtype: int) -> bool:
@@ -459,11 +480,6 @@ class Responder:
             return opt
         mine = server_cookie(self._secret, cookie, address.encode(), int(self._wall()))
         return opt[: -CLIENT_BYTES - SERVER_BYTES] + cookie + mine
-
-
-def _gap(zone: Zone, key: bytes) -> bytes:
-    """Return a value that is the same for all names between two neighbours of a signed zone."""
-    return zone.order.floor(rank(key)) if isinstance(zone, SignedZone) else b""
 
 
 def _lacks(place: Match, key: bytes, qtype: int) -> bool:

@@ -13,7 +13,9 @@ from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from smartgw_dns.dnssec import gaps
 from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.dnssec.proofs import prove
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
@@ -22,6 +24,7 @@ from smartgw_dns.zones.names import key_of_rank, name_of, rank
 from smartgw_dns.zones.zone import Zone
 from tests.dns.signed_zones import KEYS, SIGNING, signed
 from tests.dns.zones import ORIGIN, wire, zone
+from tests.dns_cases import records, response
 from tests.dns_oracle import generate
 from tests.dns_validators import zone_faults
 
@@ -84,6 +87,45 @@ def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None
         ):
             packet = dns.message.make_query(label + name, rdtype, want_dnssec=dnssec).to_wire()
             assert caching.udp(packet, "::1") == responder_of(made).udp(packet, "::1")
+
+
+GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g\ng A 192.0.2.1\n"
+
+
+@pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
+def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
+    """8.9: an answer from shared parts has the records that its own name needs, or else TC."""
+    responder = responder_of(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
+    for label in ("!!", "aa", "cc", "CD", "ee", "gg", "gh", "ab", "zz"):
+        query = dns.message.make_query(f"{label}.z.", "A", want_dnssec=True)
+        packet = responder.udp(query.to_wire(), "::1") or b""
+        assert packet == responder.tcp(query.to_wire(), "::1")
+        wanted = response(prove(responder.catalog.lookup_wire(wire(f"{label}.z."), 1))).authority
+        found = dns.message.from_wire(packet, one_rr_per_rrset=True).authority
+        assert (records(found), len(found)) == (wanted, len(wanted))
+        query.use_edns(0, dns.flags.DO, max(512, len(packet) - 1))
+        for _ in range(2):
+            assert len(responder.udp(query.to_wire(), "::1") or b"") <= query.payload
+
+
+def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8.9: it serves all types and lengths of names, until its zone changes or memory is short."""
+    first = signed(zone(GAPS))
+    responder = responder_of(first)
+
+    def made(rdtype: str, length: int) -> int:
+        before = responder.odd
+        for letter in "aceiacei":
+            query = dns.message.make_query(f"{letter * length}.z.", rdtype, want_dnssec=True)
+            responder.udp(query.to_wire(), "::1")
+        return responder.odd - before - 1  # one is the rest of the answer
+
+    assert (made("A", 2), made("MX", 3)) == (4, 0)
+    responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
+    assert made("A", 2) == 0
+    responder.catalog = responder.catalog.changed([signed(zone(GAPS), first)])
+    monkeypatch.setattr(gaps, "_MOST_BYTES", 300)
+    assert made("A", 2) == 8
 
 
 def test_signatures_come_on_request_and_never_in_part() -> None:

@@ -12,17 +12,17 @@ _MOST_OPTIONAL = 8
 """Rrsets with addresses in an answer. Each costs a signature, and more fit into no datagram."""
 
 
-def prove(answer: Answer, qname: bytes) -> Answer:
+def prove(answer: Answer, *, first_gap: bool = True) -> Answer:
     """Return the answer with its proofs, or the same object if none of its zones is signed.
 
-    `qname` is the name to prove. The answer may be for another name with the same match.
+    Without `first_gap`, it lacks the proof that the name of the question does not exist.
     """
     steps = answer.steps
     if not any(isinstance(step.zone, SignedZone) for step in steps):
         return answer
 
-    def asked(step: Served) -> bytes:
-        return (qname if step is steps[0] else step.name).lower()
+    def asked(step: Served) -> list[tuple[Zone, bytes]]:
+        return [(step.zone, step.name.lower())] if first_gap or step is not steps[0] else []
 
     denied: list[tuple[Zone, bytes]] = []
     records: list[Owned] = []
@@ -33,14 +33,14 @@ def prove(answer: Answer, qname: bytes) -> Answer:
             continue
         records += _signed(source.zone, owned, source.place.key)
         if source.place.fit is Fit.WILDCARD:
-            denied.append((source.zone, asked(source)))
+            denied += asked(source)
 
     zone, place = steps[-1].zone, steps[-1].place
     authority = [one for owned in answer.authority for one in _signed(zone, owned)]
     first = authority[0].rrset if authority else None
     if first is zone.negative:
         other = ASTERISK + place.key if place.fit is Fit.MISSING else place.key
-        denied += [(zone, asked(steps[-1])), (zone, other)]
+        denied += [*asked(steps[-1]), (zone, other)]
     elif place.fit is Fit.CUT and first is place.entry.get(NS) and isinstance(zone, SignedZone):
         if (ds := place.entry.get(DS)) is None:
             denied.append((zone, place.key))
