@@ -136,7 +136,7 @@ def sign(
     signer.limit(3 * zone.records + 100)
     return SignedZone(
         *(keyed.origin, keyed.entries, keyed.apex, keyed.negative, keyed.serial, keyed.records),
-        *(signing, signer, order),
+        *(keyed.leading, signing, signer, order),
     )
 
 

@@ -12,14 +12,13 @@ from itertools import islice
 from smartgw_dns.zones.catalog import MOST_STEPS, A, Answer, Catalog, Owned
 from smartgw_dns.zones.edits import Change
 from smartgw_dns.zones.names import ASTERISK, LONGEST, ROOT, order, parent, starts, text_of, within
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, SOA, Entry, Fit, Match, Zone, type_text
+from smartgw_dns.zones.zone import DNAME, LEADING, NS, SOA, Entry, Fit, Match, Zone, type_text
 
 # A larger write is compared in part: a name costs two lookups a type, some 10 us each.
 MOST_NAMES = 20_000
 MOST_LISTED = 500
 # A DNAME that leads to itself makes ever longer names of each name.
 MOST_LED = 1_000
-_LEADING = frozenset({CNAME, DNAME, NS})
 _Leading = dict[bytes, list[tuple[bytes, int]]]
 _HIDDEN = (Fit.CUT, Fit.DNAME)
 
@@ -174,7 +173,7 @@ def _add_leading(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
     Return False if there are too many.
     """
     leading: _Leading = {}
-    _index(leading, after.entries.items(), after.origin)
+    _index(leading, after.leading.items(), after.origin)
     # What is only in the version before leads from a name that was written.
     old = [(key, entry) for key in names if (entry := before.entries.get(key))]
     _index(leading, old, before.origin)
@@ -223,7 +222,7 @@ def _index(leading: _Leading, entries: Iterable[tuple[bytes, Entry]], origin: by
     """Add the records that lead to other names: owner and type by the key of the target."""
     for key, entry in entries:
         for rrset in entry.rrsets:
-            if rrset.rdtype in _LEADING and (rrset.rdtype != NS or key != origin):
+            if rrset.rdtype in LEADING and (rrset.rdtype != NS or key != origin):
                 for rdata in rrset.rdatas:
                     leading.setdefault(rdata.lower(), []).append((entry.owner, rrset.rdtype))
 

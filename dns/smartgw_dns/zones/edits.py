@@ -10,7 +10,7 @@ from enum import Enum
 
 from smartgw_dns.zones.names import parent, text_of, within
 from smartgw_dns.zones.table import BytesMap
-from smartgw_dns.zones.zone import CNAME, DNAME, NS, SOA, Entry, RRset, Zone
+from smartgw_dns.zones.zone import CNAME, DNAME, LEADING, NS, SOA, Entry, RRset, Zone
 
 # DNSSEC data about the name itself may stand beside a CNAME: RFC 2181 10.1, RFC 4034 2.5.
 BESIDE_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC
@@ -101,8 +101,7 @@ def build(origin: bytes, changes: Iterable[Change]) -> Zone:
     Args:
         origin: its apex in wire format.
     """
-    draft = _Draft(origin.lower(), BytesMap(), 0)
-    return _finish(draft, changes)
+    return apply(Zone.unknown(origin.lower()), changes)
 
 
 def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
@@ -111,7 +110,7 @@ def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
 
     A higher serial in the changes is used, otherwise the next one. Raises EditRefused.
     """
-    draft = _Draft(zone.origin, zone.entries, zone.records)
+    draft = _Draft(zone)
     made = _finish(draft, changes)
     if all(zone.entries.get(key) == entry for key, entry in draft.changed.items()):
         return zone
@@ -125,7 +124,7 @@ def apply(zone: Zone, changes: Iterable[Change]) -> Zone:
 
     Raises EditRefused.
     """
-    return _finish(_Draft(zone.origin, zone.entries, zone.records), changes)
+    return _finish(_Draft(zone), changes)
 
 
 def edit_serial(zone: Zone, serial: int) -> Zone:
@@ -133,9 +132,9 @@ def edit_serial(zone: Zone, serial: int) -> Zone:
     soa = zone.soa
     rdata = soa.rdatas[0]
     raised = RRset(SOA, soa.ttl, (rdata[:-20] + serial.to_bytes(4, "big") + rdata[-16:],))
-    draft = _Draft(zone.origin, zone.entries, zone.records)
+    draft = _Draft(zone)
     draft.put(Change(zone.apex.owner, SOA, raised))
-    return Zone.of(zone.origin, zone.entries.changed(draft.changed), zone.records)
+    return draft.zone()
 
 
 def difference(old: Zone, new: Zone) -> tuple[Change, ...]:
@@ -192,10 +191,10 @@ def _finish(draft: "_Draft", changes: Iterable[Change]) -> Zone:
     for rdtype, why in ((SOA, Why.SOA_MISSING), (NS, Why.NS_MISSING)):
         if apex is None or apex.get(rdtype) is None:
             raise EditRefused(why, draft.origin)
-    entries = draft.entries.changed(draft.changed)
-    if entries.size > MOST_NAMES:
+    zone = draft.zone()
+    if zone.entries.size > MOST_NAMES:
         raise EditRefused(Why.ZONE_TOO_LARGE, draft.origin)
-    return Zone.of(draft.origin, entries, draft.records)
+    return zone
 
 
 def _check(entry: Entry, *, at_apex: bool) -> None:
@@ -213,11 +212,20 @@ def _check(entry: Entry, *, at_apex: bool) -> None:
 class _Draft:
     """The entries of a zone while it changes. `changed` has the new ones, None for deleted ones."""
 
-    def __init__(self, origin: bytes, entries: BytesMap[Entry], records: int) -> None:
-        self.origin = origin
-        self.entries = entries
-        self.records = records
+    def __init__(self, zone: Zone) -> None:
+        self.origin, self.entries, self.records = zone.origin, zone.entries, zone.records
         self.changed: dict[bytes, Entry | None] = {}
+        self._leading = zone.leading
+
+    def zone(self) -> Zone:
+        leading: dict[bytes, Entry | None] = {}
+        for key, entry in self.changed.items():
+            if entry is not None and any(rrset.rdtype in LEADING for rrset in entry.rrsets):
+                leading[key] = entry
+            elif self._leading.get(key) is not None:
+                leading[key] = None
+        entries = self.entries.changed(self.changed)
+        return Zone.of(self.origin, entries, self.records, self._leading.changed(leading))
 
     def get(self, key: bytes) -> Entry | None:
         return self.changed[key] if key in self.changed else self.entries.get(key)

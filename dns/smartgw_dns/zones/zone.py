@@ -23,6 +23,8 @@ _RUN = 4_096
 NS, SOA = int(dns.rdatatype.NS), int(dns.rdatatype.SOA)
 CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
 RRSIG, NSEC, DNSKEY = int(dns.rdatatype.RRSIG), int(dns.rdatatype.NSEC), int(dns.rdatatype.DNSKEY)
+LEADING = frozenset({CNAME, DNAME, NS})
+"""The types that lead an answer to other names."""
 RECORD_HEAD = struct.Struct("!HHIH")
 """Type, class, TTL and length of the rdata, which follow the owner of a record (RFC 1035 4.1.3)."""
 _IN = int(dns.rdataclass.IN)
@@ -118,6 +120,7 @@ class Zone:
             2308 3).
         serial: serial of the SOA.
         records: number of records.
+        leading: the entries with a type of LEADING, so that a write need not search for them.
     """
 
     origin: bytes
@@ -126,9 +129,12 @@ class Zone:
     negative: RRset
     serial: int
     records: int
+    leading: BytesMap[Entry]
 
     @classmethod
-    def of(cls, origin: bytes, entries: BytesMap[Entry], records: int) -> "Zone":
+    def of(
+        cls, origin: bytes, entries: BytesMap[Entry], records: int, leading: BytesMap[Entry]
+    ) -> "Zone":
         """Return the zone with these entries.
 
         Raises ValueError unless there is exactly one SOA at the origin.
@@ -140,12 +146,12 @@ class Zone:
         rdata = soa.rdatas[0]
         ttl = min(soa.ttl, int.from_bytes(rdata[-4:], "big"))
         serial = int.from_bytes(rdata[-20:-16], "big")
-        return cls(origin, entries, apex, RRset(SOA, ttl, soa.rdatas), serial, records)
+        return cls(origin, entries, apex, RRset(SOA, ttl, soa.rdatas), serial, records, leading)
 
     @classmethod
     def unknown(cls, origin: bytes) -> "Zone":
         """Return a zone with unknown content. All its answers are SERVFAIL."""
-        return cls(origin, BytesMap(), Entry(origin, (), 0), RRset(SOA, 0, ()), 0, 0)
+        return cls(origin, BytesMap(), Entry(origin, (), 0), RRset(SOA, 0, ()), 0, 0, BytesMap())
 
     @property
     def known(self) -> bool:
