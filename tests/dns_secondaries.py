@@ -11,6 +11,7 @@ import hashlib
 import json
 import sqlite3
 import subprocess
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -235,7 +236,13 @@ class Primaries:
         if "/file" in path and method == "GET":
             fields = {"Accept": "text/dns"}
         sent = body.encode() if isinstance(body, str) else body
-        answer = ask_any([endpoint], method, f"/api/v3/dns/zones/{path}", sent, fields)[1]
+        for _ in range(10):
+            answer = ask_any([endpoint], method, f"/api/v3/dns/zones/{path}", sent, fields)[1]
+            if answer.status != 503:
+                break
+            # A crowded machine can stall NATS. A client then repeats its call (contract 7.5).
+            print("repeated:", method, path, answer.body)
+            time.sleep(1)
         assert answer.status < 300, json.dumps(answer.body)
         return answer.body
 
