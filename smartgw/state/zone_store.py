@@ -14,7 +14,7 @@ from typing import Final
 
 from smartgw.executor import BackgroundExecutor
 from smartgw.state.desired import Skipped, Stored
-from smartgw.state.durable import Conflict, DurableState, StateUnavailable
+from smartgw.state.durable import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw.state.jetstream import LARGEST
 from smartgw.state.records import encode
 from smartgw.state.zone_records import (
@@ -26,11 +26,12 @@ from smartgw.state.zone_records import (
     part_key,
     part_name,
 )
-from smartgw.state.zones import Version, Zones
+from smartgw.state.zones import Version, Zones, stored_zone
+from smartgw_dns.dnssec.delegations import keep_ds
 from smartgw_dns.dnssec.signed_zone import check_signable
 from smartgw_dns.dnssec.signing import Signing
-from smartgw_dns.zones.edits import EditRefused, Why, next_serial
-from smartgw_dns.zones.names import ROOT
+from smartgw_dns.zones.edits import EditRefused, Why, edit_serial, next_serial
+from smartgw_dns.zones.names import ROOT, text_of
 from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import Packed, pack, repack, with_serial
 from smartgw_hosts.tasks import end
@@ -43,6 +44,7 @@ IN_FORCE: Final = 5.0
 """Seconds for what is stored to be in force here, before that is no longer waited for."""
 LARGE: Final = 5_000
 """Records of a zone that is packed beside the event loop."""
+_RETRY_SECONDS: Final = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -63,6 +65,9 @@ class ZoneStore:
         self.durable = durable
         self._aside = aside
         self._sweeping: set[asyncio.Task[None]] = set()
+        self._undone: set[bytes] = set()
+        self._redoing: asyncio.Task[None] | None = None
+        zones.on_undone = self._redo_soon
 
     async def put(
         self,
@@ -87,6 +92,8 @@ class ZoneStore:
         if over is not None or (old is not None and not self._intact(old)):
             touched = None
         signing = None if old is None else old.signing
+        if before is not None and (old is None or before.is_undone_by(found)):
+            signing = before.record.signing  # the parent has the DS of these keys
         if signing is not None:
             if touched is None and zone.records > LARGE:
                 ttl = await self._aside.run(check_signable, zone)
@@ -142,6 +149,8 @@ class ZoneStore:
         head = _head(found)
         if found is None or head is None or head.signing != before or at not in (None, head.serial):
             raise Conflict(0 if found is None else found.revision)
+        if (version := self.zones.version(origin)) is not None and version.is_undone_by(found):
+            raise Conflict(found.revision)
         if after == before:
             return
         if (before and before.published) != (after and after.published):
@@ -169,7 +178,40 @@ class ZoneStore:
 
     async def stop(self) -> None:
         """Stop deleting. A later change deletes the rest."""
-        await end(*self._sweeping)
+        await end(*self._sweeping, self._redoing)
+
+    # ---- after the restore of a backup (contract 8.11) ----
+
+    def _redo_soon(self, origin: bytes) -> None:
+        self._undone.add(origin)
+        if self._redoing is None or self._redoing.done():
+            self._redoing = asyncio.create_task(self._redo_all(), name="restored zones")
+
+    async def _redo_all(self) -> None:
+        while self._undone:
+            origin = self._undone.pop()
+            try:
+                await self._redo(origin)
+            except (Conflict, StateUnavailable):
+                self._undone.add(origin)
+                await asyncio.sleep(_RETRY_SECONDS)
+            except (ValueError, ChangeRefused) as error:
+                _log.warning("zones: %s cannot be restored: %s", text_of(origin), error)
+
+    async def _redo(self, origin: bytes) -> None:
+        """Store the records of the backup as the next version of the zone in force.
+
+        Secondaries ignore a lower serial, and resolvers reject a former key.
+        """
+        await self.zones.reach(origin, 0)
+        desired, before = self.durable.desired, self.zones.version(origin)
+        found = desired.stored(head_key(origin))
+        head = _head(found)
+        if before is None or head is None or not before.is_undone_by(found):
+            return
+        zone = await self._aside.run(stored_zone, desired, head)
+        zone = await self._aside.run(keep_ds, self.zones.catalog, before.zone, zone, Zone)
+        await self.put(before, edit_serial(zone, next_serial(before.zone.serial)), over=found)
 
     # ---- steps ----
 

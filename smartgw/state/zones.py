@@ -70,6 +70,11 @@ class Version:
         assert isinstance(record, ZoneHead)
         return record
 
+    def is_undone_by(self, head: Stored | Skipped | None) -> bool:
+        """Return whether a stored head is an earlier one, as after the restore of a backup."""
+        own = self.head
+        return head is not None and head.revision < own.revision and head.time < own.time
+
 
 @dataclass(frozen=True, slots=True)
 class _Large:
@@ -100,6 +105,8 @@ class Zones:
         known: all zones of the shared state are built, so other names have no zone.
         faults: why the newest version of a zone is not in force, by origin.
         records: the number of records in all zones.
+        on_undone: gets each zone that a backup has set back. Its version stays in force until the
+            zone is written again.
     """
 
     def __init__(
@@ -112,6 +119,7 @@ class Zones:
         self.known = False
         self.faults: dict[bytes, str] = {}
         self.records = 0
+        self.on_undone: Callable[[bytes], None] = lambda _: None
         self._on_change = on_change
         self._aside, self._vault = aside, vault
         self._versions: dict[bytes, Version] = {}
@@ -276,6 +284,9 @@ class Zones:
             raise ValueError(f"its record cannot be read: {reason}")
         if before is not None and before.head is stored:
             return before
+        if before is not None and before.is_undone_by(stored):
+            self.on_undone(origin)
+            raise ValueError("it is from a backup, and has yet to get the present serial and keys")
         head = stored.record
         contents = _contents(desired, head)
         alike = before is not None and len(before.contents) == len(contents)
@@ -295,6 +306,11 @@ class Zones:
         name = text_of(origin)
         text = f"zones: {name} is not in force as it was last written: {fault}"
         self._log(logging.WARNING, f"{name} {fault}", text)
+
+
+def stored_zone(desired: Desired, head: ZoneHead) -> Zone:
+    """Build the zone of a head, whether or not it is in force. Raises ValueError."""
+    return _whole(head, _contents(desired, head))
 
 
 def _words(error: Exception) -> str:

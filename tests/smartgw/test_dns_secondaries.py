@@ -20,6 +20,7 @@ from tests.dns_secondaries import (
 )
 from tests.dns_validators import Validator, delv, zone_faults
 from tests.gateway import wait_until
+from tests.jetstream_api import restored_from_backup
 
 FILE = f"""$TTL 300\n{SOA}{NS}\
 www A 192.0.2.1
@@ -102,6 +103,31 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
     assert delv(rig.ports[0], zone, anchor, f"x.apps.{zone}", "NSEC")
     assert not delv(rig.ports[0], zone, anchor[:-8] + "0" * 8, f"x.apps.{zone}", "CAA")
     assert min(rig.metric("smartgw_dns_signature_seconds_left")) > 1_209_600
+
+
+def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
+    rig: Primaries, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """8.11: the records of the backup reach the secondaries, and the present DS validates them."""
+    zone, child, gateway = "back.test.", "open.back.test.", rig.gateways[0]
+    for name in (zone, child):
+        rig.call("PUT", f"{name}/file", FILE)
+    with restored_from_backup(gateway.cluster.nats, "smartgw"):
+        anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
+        rig.call("PUT", f"{child}/dnssec?force=true")
+        wait_until(lambda: ask(rig.ports[0], child, "DS").answer)
+        written = rig.call("PUT", f"{zone}/rrsets/new.{zone}/A", ADDRESS)
+        generation = written["etag"].strip('"').partition("-")[0]
+        assert main(["rollback", generation, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
+        assert "can be rolled back" in capsys.readouterr().err
+        rig.settled(zone)
+    wait_until(lambda: not ask(rig.ports[0], f"new.{zone}", "A").answer, what=gateway.log)
+    wait_until(lambda: rig.metric("smartgw_dns_zone_faults") == [0, 0])
+    for name in (zone, child):
+        rig.settled(name)
+    for port in (rig.ports[1], rig.followers[0].port):
+        assert not ask(port, f"new.{zone}", "A").answer
+        assert delv(port, zone, anchor, f"www.{child}", "A")
 
 
 def test_another_gateway_notifies_when_the_first_is_gone(rig: Primaries) -> None:

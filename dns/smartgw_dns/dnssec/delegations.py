@@ -57,12 +57,12 @@ def check_children(catalog: Catalog, zone: Zone) -> None:
         check_delegation(zone, child)
 
 
-def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
-    """Return an imported zone with the present DS records of our signed zones below it."""
+def keep_ds(catalog: Catalog, before: Zone, imported: Zone, of: type[Zone] = SignedZone) -> Zone:
+    """Return an imported zone with the present DS records of our zones `of` a kind below it."""
     changes = []
-    for key, entry in imported.entries.items():
+    for key, entry in imported.leading.items():
         old = before.entries.get(key) if entry.get(NS) and key != imported.origin else None
-        if old is not None and isinstance(catalog.zones.get(key), SignedZone):
+        if old is not None and isinstance(catalog.zones.get(key), of):
             changes.append(Change(key, DS, old.get(DS)))
     return apply(imported, changes) if changes else imported
 
