@@ -7,6 +7,7 @@ the answers of all five servers.
 
 import argparse
 import random
+import socket
 import sys
 import time
 from collections import Counter
@@ -31,6 +32,7 @@ from tests.dns_secondaries import Primaries, ask, primaries, serial_at
 from tests.dns_servers import running
 from tests.dns_validators import Validator, delv, zone_faults
 from tests.gateway import wait_until
+from tests.servers import PATIENCE
 
 WITHIN, WRITERS, BY_DELV = 5.0, 4, 200
 _PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
@@ -108,15 +110,28 @@ def _compare(rig: Primaries, zones: Sequence[Generated]) -> bool:
     for gateway in rig.gateways:
         gateway.kill()
     differing = dict.fromkeys((one.name for one in rig.followers), 0)
+    packets = [dns.message.make_query(*question, flags=0).to_wire() for question in questions]
     with running(files) as loaded:
         for one in rig.followers:
-            for question in questions:
+            for question, packet in zip(questions, packets, strict=True):
+                if _same_bytes(packet, one.port, loaded[one.name].port):
+                    continue
                 copy, file = (dns_oracle.ask(s.port, *question) for s in (one, loaded[one.name]))
                 if copy != file:
                     differing[one.name] += 1
                     print(one.name, question, *dns_oracle.differences([file], copy))
     print(f"without gateways, of {len(questions)} answers differ from those by files: {differing}")
     return not any(differing.values())
+
+
+def _same_bytes(packet: bytes, *ports: int) -> bool:
+    """Whether servers give the same complete response. That saves parsing most of them."""
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PATIENCE)
+        for port in ports:
+            sock.sendto(packet, ("127.0.0.1", port))
+        first, *others = {sock.recv(512) for _ in ports}
+    return not others and not int.from_bytes(first[2:4]) & dns.flags.TC
 
 
 def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, str]) -> bool:
