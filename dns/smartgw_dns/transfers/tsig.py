@@ -31,7 +31,7 @@ class TsigExchange:
 
     def __init__(self, packet: bytes, found: QuerySignature, key: dns.tsig.Key, now: int) -> None:
         self._key, self._owner = key, found.key_name
-        self._context = None
+        self._mac = self._algorithm = b""
         self.error = dns.rcode.NOERROR
         try:
             self._asked = dns.rdata.from_wire(
@@ -52,6 +52,12 @@ class TsigExchange:
 
     def sign(self, message: bytes, now: int) -> bytes:
         """Return the next response with its TSIG record."""
+        wire = self._later(message, now) if self._mac else self._first(message, now)
+        additional = (int.from_bytes(message[HEADER - 2 : HEADER]) + 1).to_bytes(2)
+        record = self._owner + RECORD_HEAD.pack(_TSIG, _ANY, 0, len(wire)) + wire
+        return b"".join((message[: HEADER - 2], additional, message[HEADER:], record))
+
+    def _first(self, message: bytes, now: int) -> bytes:
         rdata = self._asked
         if self.error == dns.rcode.BADTIME:
             # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
@@ -59,10 +65,19 @@ class TsigExchange:
         if self.error in (dns.rcode.BADKEY, dns.rcode.BADSIG):
             rdata = rdata.replace(error=self.error, mac=b"", other=b"")
         else:
-            rdata, self._context = _library.sign(
-                message, self._key, rdata, now, self._asked.mac, self._context, multi=True
-            )
-        wire = rdata.to_wire()
-        additional = (int.from_bytes(message[HEADER - 2 : HEADER]) + 1).to_bytes(2)
-        record = self._owner + RECORD_HEAD.pack(_TSIG, _ANY, 0, len(wire)) + wire
-        return b"".join((message[: HEADER - 2], additional, message[HEADER:], record))
+            rdata, _ = _library.sign(message, self._key, rdata, now, self._asked.mac)
+            self._mac, self._algorithm = _sized(rdata.mac), rdata.algorithm.to_wire()
+        return bytes(rdata.to_wire())
+
+    def _later(self, message: bytes, now: int) -> bytes:
+        """RFC 8945 5.3.1. Queries wait meanwhile, and `dns.tsig.sign` takes far longer."""
+        ident = self._asked.original_id.to_bytes(2)
+        timers = now.to_bytes(6) + self._asked.fudge.to_bytes(2)
+        context = _library.get_context(self._key)
+        context.update(b"".join((self._mac, ident, message[2:], timers)))
+        self._mac = _sized(context.sign())
+        return b"".join((self._algorithm, timers, self._mac, ident, bytes(4)))
+
+
+def _sized(mac: bytes) -> bytes:
+    return len(mac).to_bytes(2) + mac

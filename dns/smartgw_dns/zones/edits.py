@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from enum import Enum
 
 from smartgw_dns.zones.names import parent, text_of, within
-from smartgw_dns.zones.table import BytesMap
 from smartgw_dns.zones.zone import CNAME, DNAME, LEADING, NS, SOA, Entry, RRset, Zone
 
 # DNSSEC data about the name itself may stand beside a CNAME: RFC 2181 10.1, RFC 4034 2.5.
