@@ -77,7 +77,7 @@ class MemoryStore:
     def _meet(self, key: str, expect: int | None) -> None:
         if self.away:
             raise StateUnavailable("the bus is away")
-        stored = self.desired.stored(key)
+        stored = self.desired.records.get(key)
         revision = 0 if stored is None else stored.revision
         if expect is not None and expect != revision:
             raise Conflict(revision)

@@ -11,9 +11,11 @@ import pytest
 
 from smartgw.changes.verdicts import check_readable
 from smartgw.problems.report import DnsReport, GatewayReport
+from smartgw.state.desired import Draft, KeyValueEntry
 from smartgw.state.durable import ChangeRefused
 from smartgw.state.records import Unreadable, decode, encode, key_of
 from smartgw.state.vault import make_vault
+from smartgw.state.zone_records import head_key
 from smartgw.zones import upkeep
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signing import DAY
@@ -140,6 +142,19 @@ async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gatew
     assert "does not belong" in problems(gateway)["zone_rejected"]["why"]
     assert "is not signed" in await zones("unsign a.z --force")
     assert problems(gateway) == {}
+
+
+async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
+    """8.10: the parent may have their DS."""
+    await zones("sign a.z")
+    await zones("export a.z -o child")
+    key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.durable
+    draft, revision = Draft(store.desired), store.desired.revision + 1
+    draft.take(KeyValueEntry(head_key(CHILD), b"garbage", revision, time.time()))
+    store.desired, _ = draft.done(revision, "b")
+    gateway.dns.follow(store.desired, [CHILD])
+    await zones("import child")
+    assert gateway.dns.keys.signing(CHILD).keys[0].dnskey == key.dnskey
 
 
 async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
