@@ -55,4 +55,9 @@ SECONDARIES = (
         "Signed, a change of one record of 100,000 costs at most 3x, and so does the memory.",
         drill("transfers", "cost"),
     ),
+    Check(
+        "dnssec-flood",
+        "Made-up names between 20,000 signed ones cost at most 2x, once each gap has its proof.",
+        drill("transfers", "flood"),
+    ),
 )

@@ -1,9 +1,10 @@
 """Transfers and signatures at size, after restarts and with wrong clocks.
 
-`python -m tests.drills.transfers [large] [cost] [alike] [expiry] [orders]`; without a name, all.
+`python -m tests.drills.transfers [large] [cost] [flood] [alike] [expiry] [orders]`; by default all.
 """
 
 import json
+import random
 import socket
 import statistics
 import subprocess
@@ -54,12 +55,13 @@ def large() -> bool:
         while not reading.done():
             serial = _write(rig, serial + 1)
             time.sleep(max(0, began + (serial - 2) / 10 - time.monotonic()))
-        rate, mixed = (serial - 2) / (time.monotonic() - began), 0
+        took = (time.monotonic() - began) / 3
+        rate, mixed = (serial - 2) / 3 / took, 0
         for lines in reading.result():
             versions = {line.split('"')[1] for line in lines if " TXT " in line}
             versions |= {lines[0].split()[6], lines[-1].split()[6]}
             mixed += len(versions) != 1 or len(lines) != 100_007
-        print(f"{mixed} of 3 transfers mixed, at {rate:.1f} writes a second")
+        print(f"{mixed} of 3 transfers mixed, {took:.1f} s each, at {rate:.1f} writes a second")
         before = rig.transfers("axfr")
         alone, beside = map(statistics.median, zip(*(_both(port) for _ in range(3)), strict=True))
         done = rig.transfers("axfr") - before
@@ -104,19 +106,15 @@ def cost() -> bool:
     with primaries(1, {ZONE: SMALL}, ()) as rig:
         gateway, port = rig.gateways[0], rig.ports[0]
 
-        def cpu() -> float:
-            tasks = Path(f"/proc/{gateway.pid}/task").glob("*/schedstat")
-            return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
-
         def measure(labels: str) -> tuple[float, int]:
-            began = cpu()
+            began = _cpu(rig)
             for label in labels:
                 _write(rig, 1, label)
                 ask(port, f"{label}.{ZONE}", "TXT", dnssec=True)
-            change, began = (cpu() - began) / len(labels), cpu()
+            change, began = (_cpu(rig) - began) / len(labels), _cpu(rig)
             count = len(transferred(port, ZONE, "dig"))
-            memory = gateway.rss() - empty
-            print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {cpu() - began:.1f} s CPU")
+            memory, whole = gateway.rss() - empty, _cpu(rig) - began
+            print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {whole:.1f} s CPU")
             return change, memory
 
         rig.call("DELETE", ZONE)
@@ -129,6 +127,42 @@ def cost() -> bool:
         change, memory = (a / b for a, b in zip(measure("nopqrstuvwxyz"), plain, strict=True))
     print(f"signed: a change costs {change:.2f}x, the zone takes {memory:.2f}x the memory")
     return max(change, memory) <= 3
+
+
+def _cpu(rig: Primaries) -> float:
+    tasks = Path(f"/proc/{rig.gateways[0].pid}/task").glob("*/schedstat")
+    return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
+
+
+def flood() -> bool:
+    """Made-up names that fall between all 20,000 names of a zone, unsigned and signed in turns."""
+    chance, zones = random.Random(1), ("plain.test.", "signs.test.")
+    labels = [chance.randbytes(4).hex() for _ in range(20_000)]
+    text = SMALL + "".join(f"{label} A 192.0.2.2\n" for label in labels)
+    with (
+        primaries(1, dict.fromkeys(zones, text), ()) as rig,
+        socket.socket(type=socket.SOCK_DGRAM) as sock,
+    ):
+        rig.call("PUT", f"{zones[1]}/dnssec")
+        wait_until(lambda: ask(rig.ports[0], zones[1], "DNSKEY").answer)
+        sock.settimeout(PATIENCE)
+        sock.connect(("127.0.0.1", rig.ports[0]))
+
+        def each(zone: str) -> float:
+            packet = dns.message.make_query(f"{'x' * 12}.{zone}", "A", want_dnssec=True).to_wire()
+            began = _cpu(rig)
+            for at in range(0, len(labels), 50):
+                for label in labels[at : at + 50]:
+                    made_up = label + chance.randbytes(2).hex()
+                    sock.send(packet[:13] + made_up.encode() + packet[25:])
+                assert all(sock.recv(1_232)[7] for _ in range(50)), "each has an answer"
+            return (_cpu(rig) - began) / len(labels) * 1e6
+
+        first, *later = ([*map(each, zones)] for _ in range(10))
+    plain, signed = map(statistics.median, zip(*later, strict=True))
+    print(f"the first name in each gap {first[1]:.0f} us, later ones {signed:.1f} us")
+    print(f"unsigned {plain:.1f} us: {signed / plain:.2f}x")
+    return signed <= 2 * plain
 
 
 def alike() -> bool:
@@ -227,5 +261,5 @@ def orders() -> bool:
 
 
 if __name__ == "__main__":
-    drills = {drill.__name__: drill for drill in (large, cost, alike, expiry, orders)}
+    drills = {drill.__name__: drill for drill in (large, cost, flood, alike, expiry, orders)}
     sys.exit(sum(not drills[name]() for name in sys.argv[1:] or drills))
