@@ -35,7 +35,7 @@ _LATER_SECONDS = 0.1
 """Until a message is tried again that there was no time for."""
 TRANSFER_SECONDS = 900.0
 """A zone transfer is aborted after so long."""
-_LEAST_SLICE, _MOST_SLICE, _TRANSFER_SHARE = 0.000_02, 0.005, 0.25
+_LEAST_SLICE, _MOST_SLICE, _TRANSFER_SHARE = 0.000_02, 0.025, 0.25
 """In each turn of the loop, transfers get this share of the time that all else took, within these
 seconds. So a query waits little, and transfers advance under load."""
 _BACKLOG = 256

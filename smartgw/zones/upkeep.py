@@ -103,6 +103,8 @@ class SigningUpkeep:
             due = now + min(pause, _WAITING)
         elif signing.state is SigningState.ANCHORED:
             pause = _AT_REST
+        elif not signing.ending and (signing.keys[-1].known_at or 0) > now:
+            pause = _WAITING  # no DS is expected before it is offered
         self._looks[origin] = min(now + pause, due), min(2 * pause, _WAITING)
 
     async def _step(self, origin: bytes) -> None:
