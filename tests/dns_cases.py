@@ -37,6 +37,7 @@ from tests.servers import PATIENCE
 # Between two records of an answer; rdata may have a `;` too.
 _BETWEEN = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
 _SOA = re.compile(r"[^\s;]\S*(?:\s+(?:IN|\d\w*))*\s+SOA\s", re.IGNORECASE)
+_ONE_QUESTION = bytes(5) + b"\1" + bytes(6)
 # Owner, TTL, type, rdata; names in lower case.
 Record = tuple[str, int, str, bytes]
 
@@ -164,12 +165,35 @@ def apex(text: str) -> bytes | None:
     return wire_of(dns.name.from_text(owner)) if owner.endswith(".") else None
 
 
-class Wire:
-    """Asks a server of ours over UDP, and over TCP what did not fit."""
+class Packets:
+    """Asks a responder of ours without a socket."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.responder = Responder(bytes(32), 0, time.time)
+
+    def __call__(self, case: Case) -> Response:
+        """Answer the question of a case."""
+        catalog = self.core.read(case.zone)
+        if self.responder.catalog is not catalog:
+            self.responder.catalog = catalog
+        got = self._exchange(case)
+        return Response(
+            dns.rcode.to_text(got.rcode()),
+            bool(got.flags & dns.flags.AA),
+            *(records(section) for section in (got.answer, got.authority, got.additional)),
+        )
+
+    def _exchange(self, case: Case) -> dns.message.Message:
+        packet = _ONE_QUESTION + wire_of(case.qname) + case.rdtype.to_bytes(2) + b"\0\1"
+        return dns.message.from_wire(self.responder.tcp(packet, "::1") or b"")
+
+
+class Wire(Packets):
+    """Asks a server of ours over UDP, and over TCP what did not fit."""
+
+    def __init__(self, core: Core) -> None:
+        super().__init__(core)
         self._started = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
         assert self._started.wait(PATIENCE)
@@ -181,22 +205,12 @@ class Wire:
         self._started.set()
         await asyncio.Event().wait()
 
-    def __call__(self, case: Case) -> Response:
-        """Answer the question of a case."""
-        catalog = self.core.read(case.zone)
-        if self.responder.catalog is not catalog:
-            self.responder.catalog = catalog
+    def _exchange(self, case: Case) -> dns.message.Message:
         query = dns.message.make_query(case.qname, case.rdtype, flags=0, payload=1232)
         if case.rdtype == dns.rdatatype.ANY:
             # Whoever has not shown that he is there gets no more than he sent.
-            got = dns.query.tcp(query, self.address, 5, self.port)
-        else:
-            got, _ = dns.query.udp_with_fallback(query, self.address, 5, self.port)
-        return Response(
-            dns.rcode.to_text(got.rcode()),
-            bool(got.flags & dns.flags.AA),
-            *(records(section) for section in (got.answer, got.authority, got.additional)),
-        )
+            return dns.query.tcp(query, self.address, 5, self.port)
+        return dns.query.udp_with_fallback(query, self.address, 5, self.port)[0]
 
 
 def response(answer: Answer) -> Response:

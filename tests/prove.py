@@ -369,8 +369,8 @@ CHECKS = (
     ),
     Check(
         "dns-cases",
-        "2,000 zones have the answer of four servers, also over UDP, and the zone of corners.",
-        pytest("tests/dns/test_cases.py"),
+        "2,000 zones have the answer of four servers, also over UDP.",
+        ("python", "-m", "tests.dns_cases", "tests/data/dns/ferret.jsonl", "--udp"),
     ),
     Check(
         "dns-oracle",

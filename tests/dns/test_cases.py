@@ -4,20 +4,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.dns_cases import main
+from tests.dns_cases import Core, Packets, ferret_cases, main, run
 
 DATA = Path(__file__).parents[1] / "data/dns"
 
 
-def test_every_case_of_the_ferret_dataset(capsys: pytest.CaptureFixture[str]) -> None:
-    """8.3: Answers are those of the best authoritative servers, in all sections, over UDP too."""
-    assert main([str(DATA / "ferret.jsonl"), "--udp"]) == 0
-    assert capsys.readouterr().out == "2000 passed, 0 failed\n"
+def test_every_case_of_the_ferret_dataset() -> None:
+    """8.3: Encoded answers are those of the best authoritative servers, in all sections."""
+    assert run(ferret_cases(DATA / "ferret.jsonl"), Packets(Core())) == (2_000, 0)
 
 
 def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str]) -> None:
     """8.3: Wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
-    arguments = ["--queries", "queries.tsv", "--zone", "smart-app.test.zone"]
+    arguments = ["--queries", "queries.tsv", "--zone", "smart-app.test.zone", "--udp"]
     assert main([a if a.startswith("-") else str(DATA / a) for a in arguments]) == 0
     assert capsys.readouterr().out == "21 passed, 0 failed\n"
 
