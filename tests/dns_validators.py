@@ -3,6 +3,8 @@
 An anchor is the rdata of a DS record as text.
 """
 
+import socket
+import struct
 import subprocess
 import tempfile
 from collections.abc import Mapping
@@ -10,7 +12,9 @@ from collections.abc import Mapping
 import dns.flags
 import dns.message
 import dns.query
+import dns.rdatatype
 
+from tests.dns.zones import wire
 from tests.dns_servers import system
 from tests.servers import PATIENCE, Server
 
@@ -26,6 +30,17 @@ def delv(port: int, zone: str, anchor: str, name: str, rdtype: str) -> bool:
     said = _run(_anchors({zone: anchor}), *argv, always=True)
     failed = [line for line in said.splitlines() if "failed" in line and "ncache" not in line]
     return "fully validated" in said and not failed and "unsigned" not in said
+
+
+def ask_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
+    """The unparsed answer to a UDP query with RD and DO. dnspython takes longer than the server."""
+    head = struct.pack("!6H", 1, dns.flags.RD, 1, 0, 0, 1)
+    kind = dns.rdatatype.from_text(rdtype)
+    tail = struct.pack("!HHxHHIH", kind, 1, dns.rdatatype.OPT, payload, dns.flags.DO, 0)
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PATIENCE)
+        sock.sendto(head + wire(name) + tail, ("127.0.0.1", port))
+        return sock.recv(65_535)
 
 
 def _run(text: str, *argv: str, always: bool = False) -> str:
@@ -66,6 +81,8 @@ controls {{ }};
 
     def validates(self, name: str, rdtype: str) -> bool:
         """Whether it has an authenticated answer."""
-        question = dns.message.make_query(name, rdtype, want_dnssec=True)
-        answer, _ = dns.query.udp_with_fallback(question, "127.0.0.1", PATIENCE, self.port)
-        return bool(answer.flags & dns.flags.AD)
+        flags = int.from_bytes(ask_raw(self.port, name, rdtype, 1_232)[2:4])
+        if flags & dns.flags.TC:
+            question = dns.message.make_query(name, rdtype, want_dnssec=True)
+            flags = dns.query.tcp(question, "127.0.0.1", PATIENCE, self.port).flags
+        return bool(flags & dns.flags.AD)

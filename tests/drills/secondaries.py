@@ -15,10 +15,12 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import dns.dnssec
+import dns.exception
 import dns.flags
 import dns.message
-import dns.query
+import dns.name
 import dns.rdatatype
+import dns.rrset
 
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
@@ -30,7 +32,7 @@ from tests.dns_cases import records
 from tests.dns_oracle import Generated
 from tests.dns_secondaries import Primaries, ask, primaries, serial_at
 from tests.dns_servers import running
-from tests.dns_validators import Validator, delv, zone_faults
+from tests.dns_validators import Validator, ask_raw, delv, zone_faults
 from tests.gateway import wait_until
 from tests.servers import PATIENCE
 
@@ -154,8 +156,7 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
         for name, rdtype in (*zone.questions, (zone.questions[0][0], "CAA")):
             asked += 1
             answer = ask(ours, name, rdtype, dnssec=True)
-            small = dns.message.make_query(name, rdtype, want_dnssec=True, payload=512)
-            judge("too large", len(dns.query.udp(small, "127.0.0.1", 9, ours).wire or b"") <= 512)
+            judge("too large", len(ask_raw(ours, name, rdtype, 512)) <= 512)
             steps = catalog.lookup_wire(wire(name), dns.rdatatype.from_text(rdtype)).steps
             if any(_is_odd(step.place) for step in steps):
                 odd.add((name, rdtype))
@@ -167,11 +168,12 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
             for section in (answer.answer, answer.authority):
                 for rrsig in (rrset for rrset in section if rrset.covers):
                     signed = answer.find_rrset(section, rrsig.name, rrsig.rdclass, rrsig.covers)
-                    dns.dnssec.validate(signed, rrsig, {keys.name: keys})
+                    judge("signature", _verifies(signed, rrsig, keys), name, rdtype)
             theirs = (_proofs(ask(one.port, name, rdtype, dnssec=True)) for one in rig.followers)
             judge("proofs", _proofs(answer) in theirs, name, rdtype)
     for origin, name, rdtype in random.Random(1).sample(final, min(BY_DELV, len(zones))):
         judge("delv", delv(ours, origin, anchors[origin], name, rdtype), name, rdtype)
+    print(f"{asked} questions; faults before named: {dict(faults)}", flush=True)
     for server, port in (("smartgw", ours), *((one.name, one.port) for one in rig.followers)):
         with Validator(port, anchors) as resolver:
             for origin, name, rdtype in final:
@@ -179,10 +181,23 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
                     continue
                 if port == ours or (name, rdtype) not in odd:
                     judge(server, resolver.validates(name, rdtype), name, rdtype)
+        print(f"{server}: {faults[server]} answers that named did not validate", flush=True)
     print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
     print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
     print(f"{asked} questions, {len(final)} through named for each server; faults: {dict(faults)}")
     return not faults.total()
+
+
+def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.RRset) -> bool:
+    """RFC 4035 5.3.2. By itself, dnspython refuses a name `*.a.z` that the wildcard `*.z` made."""
+    owner, labels = signed.name, rrsig[0].labels + 1
+    if labels < len(owner):
+        owner = dns.name.Name((b"*", *owner.labels[-labels:]))
+    try:
+        dns.dnssec.validate((owner, signed), (owner, rrsig), {keys.name: keys})
+    except dns.exception.ValidationFailure:
+        return False
+    return True
 
 
 def _has_hidden_cut(zone: Zone) -> bool:
