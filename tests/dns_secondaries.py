@@ -257,7 +257,7 @@ class Primaries:
         assert answer.status < 300, json.dumps(answer.body)
         return answer.body
 
-    def settled(self, zone: str, at: int = 0) -> None:
+    def settled(self, zone: str, at: int = 0, within: float = PATIENCE) -> None:
         """Wait until all running servers have the version of one gateway, or lack the zone too."""
         ports = [port for port, one in zip(self.ports, self.gateways, strict=True) if one.running]
 
@@ -269,7 +269,7 @@ class Primaries:
                 if (one.catalog or zone in one.text) and serial_at(one.port, zone) != wanted
             ]
 
-        wait_until(lambda: not late(), what=lambda: "\n".join(late()))
+        wait_until(lambda: not late(), within, what=lambda: "\n".join(late()))
 
     def metric(self, name: str) -> list[float]:
         """The value of a metric at each running gateway."""
@@ -321,5 +321,5 @@ def primaries(
         for one in followers:
             one.start()
         for zone in zones:
-            made.settled(zone)
+            made.settled(zone, within=PATIENCE + len(zones))  # they load in any order
         yield made

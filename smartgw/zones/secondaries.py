@@ -44,8 +44,9 @@ class Secondaries:
         self.left_to_others: Collection[str] = ()
         self._store = store
         self._serves = bool(settings.listen)
+        zone_for, turn = self.primary.zone_for, asyncio.Lock()
         self._notifiers = [
-            Notifier(one, to, _source(settings.listen, to[0]), partial(self.primary.zone_for, one))
+            Notifier(one, to, _source(settings.listen, to[0]), partial(zone_for, one), turn)
             for one in self._all
             for to in one.addresses
         ]

@@ -219,7 +219,9 @@ async def test_notify_goes_on_until_the_server_has_the_zone(
     monkeypatch.setattr(notifier, "_ANSWER_SECONDS", 50)
     ours, theirs = Rig(zone("")), Rig(zone(""))
     async with theirs.serving() as port:
-        telling = notifier.Notifier(OURS, ("127.0.0.1", port), None, lambda _: ours.zone)
+        telling = notifier.Notifier(
+            OURS, ("127.0.0.1", port), None, lambda _: ours.zone, asyncio.Lock()
+        )
         task = asyncio.create_task(telling.run())
         telling.changed(ORIGIN, first=False)
         await until(lambda: not telling.behind)

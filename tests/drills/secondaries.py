@@ -55,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
             if args.signed
         }
         for origin in anchors:
-            rig.settled(origin)
+            rig.settled(origin, within=PATIENCE + len(zones))
         in_time = _change(rig, zones, args.changes)
         right = _validate(rig, zones, anchors) if args.signed else _compare(rig, zones)
     return 0 if in_time and right else 1

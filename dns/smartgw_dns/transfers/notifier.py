@@ -70,6 +70,7 @@ class Notifier:
     Args:
         source: the IP address to send from, or None.
         zone_of: returns a zone if this secondary may have it.
+        turn: shared by all notifiers, so that a turn of the loop begins one message at most.
 
     Attributes:
         copies: by origin.
@@ -83,12 +84,13 @@ class Notifier:
         address: tuple[str, int],
         source: str | None,
         zone_of: Callable[[bytes], Zone | None],
+        turn: asyncio.Lock,
     ) -> None:
         self.secondary, self.address = secondary, address
         self.copies: dict[bytes, ZoneCopy] = {}
         self.behind: dict[bytes, float] = {}
         self.sent = 0
-        self._source, self._zone_of = source, zone_of
+        self._source, self._zone_of, self._turn = source, zone_of, turn
         # A change does not wait for the looks at thousands of other zones.
         self._urgent: dict[bytes, None] = {}
         self._due: dict[bytes, None] = {}
@@ -204,6 +206,8 @@ class Notifier:
 
     async def _exchange(self, message: dns.message.Message) -> dns.message.Message | str:
         """Send a signed message. Return the answer, or why there is none."""
+        async with self._turn:
+            await asyncio.sleep(0)
         message.use_tsig(self.secondary.key)
         host, port = self.address
         try:
