@@ -21,7 +21,7 @@ from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import EditRefused
 from smartgw_dns.zones.names import key_of_rank, name_of, rank
-from smartgw_dns.zones.zone import Zone
+from smartgw_dns.zones.zone import DNAME, Zone
 from tests.dns.signed_zones import KEYS, SIGNING, signed
 from tests.dns.zones import ORIGIN, wire, zone
 from tests.dns_cases import records, response
@@ -106,6 +106,14 @@ def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
         query.use_edns(0, dns.flags.DO, max(512, len(packet) - 1))
         for _ in range(2):
             assert len(responder.udp(query.to_wire(), "::1") or b"") <= query.payload
+
+
+def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
+    """8.3, 8.9: as Knot, BIND, NSD and PowerDNS answer, and with the wildcard's proof."""
+    catalog = Catalog.of([signed(zone("*.a DNAME a\n"))])
+    found = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
+    assert {owner for owner, _, kind, _ in found.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
+    assert [owner for owner, _, kind, _ in found.authority if kind == "NSEC"] == ["*.a.z."]
 
 
 def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> None:

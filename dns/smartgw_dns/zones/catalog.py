@@ -197,8 +197,12 @@ def _step(made: _Made, zone: Zone, place: Match, name: bytes, qtype: int) -> byt
             return cname.rdatas[0]
         made.authority.append(Owned(zone.apex.owner, zone.negative))
         return None
-    if qtype != DNAME or all(owned.rrset is not found for owned in made.answer):
-        # A chain may come to the DNAME that it began with.
+    if (
+        qtype != DNAME
+        or fit is Fit.WILDCARD
+        or all(owned.rrset is not found for owned in made.answer)
+    ):
+        # A chain may come to the DNAME that it began with. A wildcard gives it another owner.
         made.answer.append(Owned(name, found))
     _add_addresses(made, zone, found)
     servers = zone.apex.get(NS)
