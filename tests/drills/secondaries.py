@@ -23,9 +23,9 @@ import dns.rdatatype
 import dns.rrset
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.catalog import A, Catalog, Served
 from smartgw_dns.zones.names import ASTERISK
-from smartgw_dns.zones.zone import DNAME, NS, Match, Zone
+from smartgw_dns.zones.zone import DNAME, NS, Fit, Match, Zone
 from tests import dns_oracle
 from tests.dns.zones import wire
 from tests.dns_cases import records
@@ -140,6 +140,7 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
     ours, faults = rig.ports[0], Counter[str]()
     final: list[tuple[str, str, str]] = []
     odd: set[tuple[str, str]] = set()
+    starred: set[tuple[str, str]] = set()
     catalog = Catalog.of(master.read(zone.text) for zone in zones)
     nested = {one.origin for one in catalog if _has_hidden_cut(one)}
     asked = 0
@@ -160,6 +161,8 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
             steps = catalog.lookup_wire(wire(name), dns.rdatatype.from_text(rdtype)).steps
             if any(_is_odd(step.place) for step in steps):
                 odd.add((name, rdtype))
+            if _is_starred(steps):
+                starred.add((name, rdtype))
             at_parent = rdtype == "DS" and steps[-1].name.lower() == steps[-1].zone.origin
             if _is_final(answer) and not at_parent:
                 final.append((zone.origin, name, rdtype))
@@ -177,12 +180,15 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
     for server, port in (("smartgw", ours), *((one.name, one.port) for one in rig.followers)):
         with Validator(port, anchors) as resolver:
             for origin, name, rdtype in final:
-                if server == "pdns" and wire(origin) in nested:
+                if server == "pdns" and (wire(origin) in nested or _loops(catalog, name, rdtype)):
+                    continue
+                if server == "knot" and (name, rdtype) in starred:
                     continue
                 if port == ours or (name, rdtype) not in odd:
                     judge(server, resolver.validates(name, rdtype), name, rdtype)
         print(f"{server}: {faults[server]} answers that named did not validate", flush=True)
     print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
+    print(f"{len(starred)} names with a * that another wildcard answers were not asked of Knot")
     print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
     print(f"{asked} questions, {len(final)} through named for each server; faults: {dict(faults)}")
     return not faults.total()
@@ -208,6 +214,19 @@ def _has_hidden_cut(zone: Zone) -> bool:
 def _is_odd(place: Match) -> bool:
     """Whether it is an empty wildcard or one with a DNAME, which Knot and BIND prove wrongly."""
     return place.key.startswith(ASTERISK) and bool(not place.entry.rrsets or place.entry.get(DNAME))
+
+
+def _is_starred(steps: Sequence[Served]) -> bool:
+    """Whether the wildcard `*.z` answers for the very name `*.a.z`. Knot 3.2 omits that proof."""
+    return any(one.place.fit is Fit.WILDCARD and one.name.startswith(ASTERISK) for one in steps)
+
+
+def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:
+    """Whether it asks for a wildcard's CNAME in a loop. PowerDNS follows that, to a SERVFAIL."""
+    found = catalog.lookup_wire(wire(name), A)
+    if rdtype != "CNAME" or found.steps[0].place.fit is not Fit.WILDCARD or not found.answer:
+        return False
+    return found.answer[-1].rrset.rdatas[0].lower() in {step.name.lower() for step in found.steps}
 
 
 def _is_final(answer: dns.message.Message) -> bool:
