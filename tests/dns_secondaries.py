@@ -150,6 +150,7 @@ primaries gateways {{ {listed} }};
 zone "{CATALOG}" {{ type secondary; primaries {{ gateways; }}; allow-query {{ key {key}; }}; }};
 options {{
     allow-notify {{ key {key}; }};
+    serial-query-rate 1000;
     catalog-zones {{
         zone "{CATALOG}" default-primaries {{ gateways; }} min-update-interval 1;
     }};

@@ -119,11 +119,18 @@ def _compare(rig: Primaries, zones: Sequence[Generated]) -> bool:
                 if _same_bytes(packet, one.port, loaded[one.name].port):
                     continue
                 copy, file = (dns_oracle.ask(s.port, *question) for s in (one, loaded[one.name]))
-                if copy != file:
+                if copy != file and not (one.name == "pdns" and _is_hidden_ds(zones, *question)):
                     differing[one.name] += 1
                     print(one.name, question, *dns_oracle.differences([file], copy))
     print(f"without gateways, of {len(questions)} answers differ from those by files: {differing}")
     return not any(differing.values())
+
+
+def _is_hidden_ds(zones: Sequence[Generated], name: str, rdtype: str) -> bool:
+    """Whether it asks for a DS below a delegation, which PowerDNS answers wrongly in two ways."""
+    key = wire(name).lower()
+    zone = master.read(next(one.text for one in zones if key.endswith(wire(one.origin))))
+    return rdtype == "DS" and zone.place(key).fit is Fit.CUT and zone.place(key).key != key
 
 
 def _same_bytes(packet: bytes, *ports: int) -> bool:
