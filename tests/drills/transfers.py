@@ -162,7 +162,7 @@ def flood() -> bool:
     plain, signed = map(statistics.median, zip(*later, strict=True))
     print(f"the first name in each gap {first[1]:.0f} us, later ones {signed:.1f} us")
     print(f"unsigned {plain:.1f} us: {signed / plain:.2f}x")
-    return signed <= 2 * plain
+    return bool(signed <= 2 * plain)
 
 
 def alike() -> bool:
