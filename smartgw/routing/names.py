@@ -6,7 +6,7 @@ Unicode names become A-labels (IDNA 2008, RFC 5891), origins are serialised as i
 import ipaddress
 import re
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -18,16 +18,16 @@ HOSTNAME_BYTES: Final = 253
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
 """Maximum number of characters before the conversion. Unicode normalisation takes seconds for some
 longer texts."""
-_LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+_LABEL = r"(?!-)[a-z0-9-]{1,63}+(?<!-)"
 # Two labels at least, and the last is no number: browsers take it for an IPv4 address then (WHATWG
 # URL 3.5), whatever DNS would say.
-_HOSTNAME = re.compile(
-    rf"(?=.{{1,{HOSTNAME_BYTES}}}\Z)(?:{_LABEL}\.)+(?![0-9]+\Z|0x[0-9a-f]*\Z){_LABEL}\Z"
-)
+_HOSTNAME = re.compile(rf"(?:{_LABEL}\.)+(?![0-9]+\Z|0x[0-9a-f]*\Z){_LABEL}\Z")
 _HOST_OF_ORIGIN = re.compile(rf"(?=.{{1,{HOSTNAME_BYTES}}}\Z){_LABEL}(?:\.{_LABEL})*\Z")
 _NUMBER = re.compile(r"[0-9]+\Z|0x[0-9a-f]*\Z")
 _LABEL_ONLY = re.compile(rf"{_LABEL}\Z")
 _ORIGIN = re.compile(r"([A-Za-z][A-Za-z0-9+.-]{0,30})://([^/?#@\\\s]{1,300})/?\Z")
+_NAME_BYTES = b"abcdefghijklmnopqrstuvwxyz0123456789-."
+_LABEL_BYTES = 63
 _PORTS = {"http": 80, "https": 443}
 
 
@@ -40,7 +40,23 @@ def is_hostname(text: str) -> bool:
     """Return whether `text` is already in the form of `canonical_hostname`."""
     if "xn--" in text:
         return _is_form(canonical_hostname, text)
-    return _HOSTNAME.match(text) is not None
+    return len(text) <= HOSTNAME_BYTES and _HOSTNAME.match(text) is not None
+
+
+def are_hostnames(texts: Sequence[str]) -> bool:
+    """Return whether `is_hostname` holds for all. Many are checked as one text, which is faster."""
+    if len(texts) < 2 or "xn--" in (joined := f".{'.'.join(texts)}."):
+        return all(map(is_hostname, texts))
+    longest = max(map(len, texts))
+    ends = {text[text.rfind(".") :] for text in texts}
+    return (
+        longest <= HOSTNAME_BYTES
+        and not joined.encode(errors="replace").translate(None, _NAME_BYTES)
+        and ".." not in joined
+        and ("-" not in joined or (".-" not in joined and "-." not in joined))
+        and (longest <= _LABEL_BYTES or max(map(len, joined.split("."))) <= _LABEL_BYTES)
+        and all(end[0] == "." and not _NUMBER.match(end, 1) for end in ends)
+    )
 
 
 def canonical_label(text: str) -> str:

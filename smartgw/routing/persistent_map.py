@@ -4,7 +4,7 @@ The map has 4,000 parts, and a change copies only the affected ones. So a new ve
 a million names takes microseconds.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import compress
 from operator import is_not
 from typing import Final, Generic, TypeVar
@@ -96,6 +96,16 @@ class MapBuilder(Generic[K, V]):
         before = len(part)
         part[key] = value
         self._count += len(part) - before
+
+    def put_new(self, keys: Iterable[K], value: V) -> list[K]:
+        """Set the value of those keys that have none. Return the others."""
+        known: list[K] = []
+        for key in keys:
+            if self.get(key) is None:
+                self.put(key, value)
+            else:
+                known.append(key)
+        return known
 
     def drop(self, key: K) -> None:
         """Remove a key. Unknown keys are ignored."""

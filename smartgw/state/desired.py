@@ -593,20 +593,16 @@ class Draft:
             elif isinstance(record, ZoneHead | ZonePart):
                 self._zones.add(record.origin)
         had, has = claims_of(before), claims_of(after)
-        kept = frozenset(has)
-        for name in had:
-            if name not in kept:
-                self._claim(name, key, holds=False)
-        for name in has:
+        if key.startswith(_DOMAIN_KEYS):
+            self._apps.update(map(domain_id, (*had, *has)))
+        for name in set(had).difference(has) if had else ():
+            self._claim(name, key, holds=False)
+        for name in self._claims.put_new(has, key):
             self._claim(name, key, holds=True)
 
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
+        """Add or remove a claim to a name that is claimed already."""
         now = self._claims.get(name)
-        if key.startswith(_DOMAIN_KEYS):
-            self._apps.add(domain_id(name))
-        if holds and now is None:
-            self._claims.put(name, key)
-            return
         if now == key:
             if not holds:
                 self._claims.drop(name)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from enum import StrEnum
-from itertools import pairwise
+from operator import lt
 from typing import Any, Final, cast
 
 from smartgw.callers.key_records import KEYS, key_key, key_members, key_of_members
@@ -22,6 +22,7 @@ from smartgw.callers.terms import (
 )
 from smartgw.rollouts.core.pieces import ROLLOUTS, RolloutPiece, piece_key, piece_members, piece_of
 from smartgw.routing.names import (
+    are_hostnames,
     canonical_hostname,
     canonical_label,
     canonical_origin,
@@ -515,7 +516,7 @@ def _app(members: Mapping[str, object]) -> App:
     if limit is not None and (type(limit) is not int or limit not in LIMITS):
         raise ValueError("limit: must be 1 to 1000000, or null")
     hostnames = _texts(members, "hostnames", MAX_HOSTNAMES)
-    if not all(map(is_hostname, hostnames)) or not _ascending(hostnames):
+    if not are_hostnames(hostnames) or not _ascending(hostnames):
         raise ValueError("hostnames: must be A-labels in lower case, sorted")
     origins = _texts(members, "origins", MAX_ORIGINS)
     if not all(map(is_origin, origins)) or not _ascending(origins):
@@ -563,13 +564,13 @@ def _texts(members: Mapping[str, object], name: str, most: int) -> tuple[str, ..
     values = members[name]
     if not isinstance(values, list) or len(values) > most:
         raise ValueError(f"{name}: must be a list of at most {most}")
-    if not all(isinstance(value, str) for value in values):
+    if not set(map(type, values)) <= {str}:
         raise ValueError(f"{name}: must be a list of strings")
     return tuple(values)
 
 
 def _ascending(values: tuple[str, ...]) -> bool:
-    return all(one < other for one, other in pairwise(values))
+    return all(map(lt, values, values[1:]))
 
 
 def _labels(labels: object) -> tuple[tuple[str, str], ...]:

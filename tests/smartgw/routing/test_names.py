@@ -1,10 +1,13 @@
 """Hostnames and origins in their registered form (smartgw/routing/names.py)."""
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.routing.names import (
+    are_hostnames,
     canonical_hostname,
     canonical_label,
     canonical_origin,
@@ -124,3 +127,10 @@ def test_every_text_is_refused_or_comes_to_rest(text: str) -> None:
         else:
             assert canonical(once) == once
             assert holds(once)
+
+
+def test_many_hostnames_are_judged_as_each_alone() -> None:
+    """3.2: the fast check of a record's hostnames accepts no others."""
+    parts = ("", ".", "-", "a", "7", "0x", "A", "\n", "\ud800", "xn--", "b" * 63, "c." * 126)
+    for text in map("".join, product(parts, repeat=4)):
+        assert are_hostnames([text, "a.de"]) == is_hostname(text), text
