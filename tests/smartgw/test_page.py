@@ -4,7 +4,7 @@ import signal
 import subprocess
 import tarfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -214,6 +214,24 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
     finally:
         cluster.stop()
         cluster.nats.stop()
+
+
+async def test_more_windows_than_the_browser_has_connections(
+    cluster: Cluster, chromium: Chromium
+) -> None:
+    """17.16: eight visible windows open, and each learns of a problem (freenet-core 5213)."""
+    with Gateway(cluster) as gateway:
+        async with AsyncExitStack() as stack:
+            pages = []
+            for _ in range(8):
+                page = await stack.enter_async_context(signed_in(chromium, gateway))
+                await page.command("Emulation.setFocusEmulationEnabled", enabled=True)
+                pages.append(page)
+            gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
+            gateway.signal(signal.SIGHUP)
+            for page in pages:
+                await page.until(f"{MAIN}.innerText.includes('nonsense: is no setting')")
+                await page.command("Page.navigate", url="about:blank")
 
 
 def _axe(folder: Path) -> str:

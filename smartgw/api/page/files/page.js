@@ -10,6 +10,11 @@ import { viewed } from "./views.js";
 const VIEWS = { now: "Now", apps: "Apps", hosts: "Hosts", clusters: "Clusters", names: "Names", changes: "Changes" };
 const SILENT = "The gateway does not answer.";
 const KEYS_OFF = "smartgw-keys-off";
+const STREAMS = 4; // of all windows: a browser opens six connections only, and needs some for files and changes
+const ASIDE = 5000; // until a window that has left its stream to another one has its turn again
+const ME = Math.random();
+const windows = new BroadcastChannel("smartgw-streams");
+const later = new Set(); // the windows that have begun a stream since this one did
 const $ = id => document.getElementById(id);
 
 let answers = {}; // of the API, by path
@@ -67,15 +72,27 @@ function take(event) {
   if (event.answers.problems) announce(event.answers.problems.problems);
   [failed, answeredAt, clock.now, rights.write] = ["", Date.now(), Date.parse(event.time), event.may_write];
   draw();
+  makeRoom();
 }
 
-// Follows what the view shows. A hidden tab has no stream, since a browser opens six connections only.
+// Many visible windows take turns, each until it has had its answers.
+function makeRoom() {
+  if (!stream || later.size < STREAMS || !answers.problems) return;
+  stream.abort();
+  const aside = (stream = new AbortController());
+  answers = {};
+  setTimeout(() => stream === aside && follow(), ASIDE);
+}
+
+// Follows what the view shows. A hidden tab has no stream.
 async function follow() {
   stream?.abort();
   stream = null;
   if (document.hidden || signedOut) return;
   const own = (stream = new AbortController());
   answers = {};
+  later.clear();
+  windows.postMessage(ME);
   followed = viewed()[1].join(" ");
   try {
     await listen(`problems ${followed}`, take, own);
@@ -150,6 +167,10 @@ addEventListener("shown", () => {
   clearTimeout(waiting);
   // After what is being typed.
   waiting = setTimeout(() => viewed()[1].join(" ") !== followed && follow(), 250);
+});
+windows.addEventListener("message", event => {
+  later.add(event.data);
+  makeRoom();
 });
 document.addEventListener("visibilitychange", follow);
 open();
