@@ -6,6 +6,7 @@ applied as a whole, or refused with 409, 412 or 503.
 
 import asyncio
 import time
+from bisect import insort
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from operator import itemgetter
@@ -31,8 +32,9 @@ from smartgw.state.tenants.ownership import tenants_of
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
-_AT_ONCE: Final = 16
-"""Rows that are looked at before traffic has its turn."""
+_AT_ONCE: Final = 4
+_SLICE: Final = 0.000_02
+"""Seconds after which traffic has its turn. A request may wait for six of them."""
 T = TypeVar("T")
 _UNKNOWN: Final = "the state is not known yet, for the bus has not been there"
 Shown = Callable[[Desired, Stored], dict[str, Any]]
@@ -377,17 +379,21 @@ async def first_rows(
     Traffic has its turn between slices. `largest`: the largest first. None is last.
     """
     first, seen, left = _FirstRows(column, most, largest=largest), 0, iter(rows)
+    until = time.perf_counter() + _SLICE
     while some := [*islice(left, _AT_ONCE)]:
         seen += len(some)
         first.add(filter(wanted, some))
-        await asyncio.sleep(0)
+        if time.perf_counter() >= until:
+            await asyncio.sleep(0)
+            until = time.perf_counter() + _SLICE
     return first.rows(), first.seen, seen
 
 
 class _FirstRows(Generic[T]):
     """Keeps the first `most` rows by the value of a column, None last.
 
-    `largest`: the largest first. `seen` counts all rows.
+    `largest`: the largest first. `seen` counts all rows. They are kept in order, because traffic
+    would wait for a sort.
     """
 
     def __init__(self, column: Callable[[T], Any], most: int, *, largest: bool) -> None:
@@ -399,22 +405,22 @@ class _FirstRows(Generic[T]):
 
     def add(self, rows: Iterable[T]) -> None:
         """Look at more rows."""
+        kept, largest = self._kept, self._largest
+        last = 0 if largest else -1
         for row in rows:
             self.seen += 1
             value = self._column(row)
-            key = (value is None) != self._largest, 0 if value is None else value
-            self._kept.append((key, -self.seen if self._largest else self.seen, row))
-        if len(self._kept) > 4 * self._most:
-            self._cut()
+            key = (value is None) != largest, 0 if value is None else value
+            entry = key, -self.seen if largest else self.seen, row
+            if len(kept) < self._most:
+                insort(kept, entry)
+            elif (entry > kept[last]) == largest:
+                del kept[last]
+                insort(kept, entry)
 
     def rows(self) -> list[T]:
         """Return the first rows."""
-        self._cut()
-        return [row for _, _, row in self._kept]
-
-    def _cut(self) -> None:
-        self._kept.sort(reverse=self._largest)
-        del self._kept[self._most :]
+        return [row for _, _, row in (reversed(self._kept) if self._largest else self._kept)]
 
 
 def tags_of(call: Call, name: str) -> Tags | None:

@@ -37,8 +37,11 @@ class KnownHosts:
 
     def all(self) -> Sequence[HostRecord]:
         """Return all hosts with their states, including drained ones."""
-        announced = (one for one in self._pool.records() if one.host_id not in self._dialled)
-        return self._shown([*announced, *self._dialled.records()])
+        records = self._pool.records()
+        if dialled := self._dialled.records():
+            ids = {one.host_id for one in dialled}
+            records = [*[one for one in records if one.host_id not in ids], *dialled]
+        return self._shown(records)
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
@@ -87,4 +90,4 @@ class KnownHosts:
     def _shown(self, records: list[HostRecord]) -> list[HostRecord]:
         if self.discovery is not None:
             records = self.discovery.wrong_clocks.shown(records, time.monotonic())
-        return [shown(record, self.drained) for record in records]
+        return [shown(record, self.drained) for record in records] if self.drained else records

@@ -52,6 +52,8 @@ class WrongClocks:
         clock.
         """
         wrong = {name: one for name, one in self._hosts.items() if now < one.heard + TERM}
+        if not wrong:
+            return list(records)
         found = []
         for record in records:
             one = wrong.pop(record.host_id, None)

@@ -101,8 +101,6 @@ async def _file(name: str) -> web.Response:
 # ---- the tables ----
 
 T = TypeVar("T")
-_MADE_AT_ONCE: Final = 20
-"""Rows that are made before traffic has its turn."""
 
 
 class TablePart(models.Model):
@@ -342,10 +340,9 @@ async def _first(
         largest=asked.sort.startswith("-"),
     )
     made = []
-    for number, row in enumerate(first, 1):
+    for row in first:
         made.append(make(row))
-        if number % _MADE_AT_ONCE == 0:
-            await asyncio.sleep(0)
+        await asyncio.sleep(0)
     return {name: made, "found": found, "total": total}
 
 
