@@ -68,7 +68,8 @@ CHECKS = (
     Check(
         "https-floods",
         "Floods of resets, control and empty frames, narrow windows, heads of 1 MiB and half "
-        "handshakes: 0 requests of others fail, memory at most +32 MiB, each named in a metric.",
+        "handshakes: 0 requests of others fail, their p99 at most 2x, memory at most +32 MiB, "
+        "each named in a metric.",
         drill("https_floods"),
     ),
     Check(

@@ -3,7 +3,7 @@
 `python -m tests.drills.https_floods [NAME ...]`. Clients from 20 addresses connect again and again
 and send what costs a gateway more than them. Prints for each flood what others were served
 meanwhile, how much memory the gateway took, and which counters rose; exit code 1 when a request of
-others failed, memory grew by more than 32 MiB, or no counter names the flood.
+others failed, their p99 more than doubled, memory grew by over 32 MiB, or no counter names it.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from pathlib import Path
 from tests.drills import http2
 from tests.drills.clients import Many, addresses
 from tests.drills.http2 import PREFACE, frame, head, literal, request
-from tests.drills.machine import Peak, alone, change, many_files, metrics
+from tests.drills.machine import Peak, alone, change, many_files, metrics, unharmed
 from tests.drills.paced import Paced
 from tests.gateway import Cluster, Gateway
 from tests.tls import TlsDownstream, serving_https, trusting
 
 MOST_MIB = 32.0
+MOST_RATIO = 2.0
 SECONDS = 6.0
 HALF_HANDSHAKES = 10_000
 _ADDRESSES = 20
@@ -165,7 +166,11 @@ def drill(names: Sequence[str]) -> int:
                         if key.startswith((counter, "smartgw_own_errors_total"))
                         and value > counted.get(key, 0)
                     }
-                    good = not during.lost and peak.grown <= MOST_MIB and bool(risen)
+                    good = (
+                        unharmed(before, during, MOST_RATIO)
+                        and peak.grown <= MOST_MIB
+                        and bool(risen)
+                    )
                     harmful += not good
                     print(
                         f"{name}: {said}; others {change(before, during)}; "

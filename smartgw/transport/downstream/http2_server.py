@@ -28,10 +28,15 @@ _STREAMS: Final = 128
 # Flow control windows in bytes.
 _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
+_NARROW: Final = 1_024
+"""No client that wants its responses begins with smaller windows."""
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
-    """A connection from a client or a proxy."""
+    """A connection from a client or a proxy.
+
+    `progressed`: a request or a part of a body has come since the last turn in the `TurnQueue`.
+    """
 
     __slots__ = (
         "_frames",
@@ -42,6 +47,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         "deadline",
         "handler",
         "listening",
+        "progressed",
     )
 
     def __init__(self, listening: Listener, address: ClientAddress) -> None:
@@ -56,6 +62,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.listening = listening
         self.client_address = address
         self.deadline = 0.0
+        self.progressed = False
         self._frames = ReceivedFrames()
         self._head_due = NEVER
         self._late = b""
@@ -113,8 +120,15 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         late, self._late = self._late, b""
         if not self._closing:
             self._process(late)
+        if self.progressed and self._takes_responses():
+            self.listening.turns.credit(holder_of(self.client_address.peer))
+        self.progressed = False
         if not self._late and not self.transport.is_closing():
             self.transport.resume_reading()
+
+    def _takes_responses(self) -> bool:
+        window = self._h2.remote_settings.get(ngh2.Setting.INITIAL_WINDOW_SIZE, _NARROW)
+        return not self._closing and window >= _NARROW
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
@@ -125,6 +139,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def _begin(self, number: int, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         listening, handler = self.listening, self.handler
         stream = self._streams[number] = Http2Stream(self, self._h2, number)
+        self.progressed = True
         trusted = self.client_address.trusted
         names = handler.trusted_request_names if trusted else handler.request_names
         now = listening.loop.time()
@@ -261,6 +276,8 @@ class Http2Stream(TimedDownstream):
                 handler.run(exchange, handler.body, payload)
         elif relay is not None and payload:
             relay.data_received(payload)
+        if payload:
+            self._connection.progressed = True
         self._connection.took(self, len(payload))
         if done:
             self.take_end([])

@@ -29,6 +29,11 @@ _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 # times its size of data.
 _MOST_SILENT: Final = 16
 _SLICE: Final = 1_024
+_FIRST_PARTS: Final = 32
+"""So many times a connection's large reads are decrypted a record's size at a time. By then a flood
+has ended it, and the rest of the read has cost nothing."""
+_ANSWERED: Final = "+"
+"""Marks the turns of clients that have answered, which do not wait behind half handshakes."""
 
 
 class Handshakes:
@@ -41,6 +46,7 @@ class Handshakes:
     def __init__(self, listening: Listener) -> None:
         self._listening = listening
         self._counters = listening.handler.counters
+        self.loop = listening.loop
         self.flush_queue = listening.handler.flush_queue
         self._unfinished: dict[TlsTransport, None] = {}
         self._by_holder: dict[str, dict[TlsTransport, None]] = {}
@@ -65,9 +71,10 @@ class Handshakes:
         connection.deadline = self._listening.loop.time() + self._listening.deadlines.head
         self._listening.watch.add(connection)
 
-    def queue(self, connection: "TlsTransport") -> None:
+    def queue(self, connection: "TlsTransport", answered: bool) -> None:
         """Schedule `connection.go_on`."""
-        self._listening.turns.add(connection.holder, connection)
+        holder = connection.holder
+        self._listening.turns.add(holder + _ANSWERED if answered else holder, connection)
 
     def fail(self, connection: "TlsTransport", fault: HandshakeFault) -> None:
         """Close a connection after a failed handshake."""
@@ -83,6 +90,8 @@ class Handshakes:
     def finish(self, connection: "TlsTransport") -> None:
         """Remove a connection after its handshake, so that HTTP can begin."""
         self._counters.handshakes += 1
+        self._listening.turns.credit(connection.holder)
+        self._listening.turns.credit(connection.holder + _ANSWERED)
         self.leave(connection)
 
     def leave(self, connection: "TlsTransport") -> None:
@@ -93,6 +102,7 @@ class Handshakes:
         self._listening.watch.discard(connection)
         self._listening.prefaces.discard(connection.transport)
         self._listening.turns.discard(connection.holder, connection)
+        self._listening.turns.discard(connection.holder + _ANSWERED, connection)
         own = self._by_holder[connection.holder]
         del own[connection]
         if not own:
@@ -118,8 +128,11 @@ class TlsTransport(asyncio.Protocol):
         "_incoming",
         "_make",
         "_outgoing",
+        "_parts",
+        "_paused",
         "_shut",
         "_tls",
+        "_unread",
         "deadline",
         "holder",
         "transport",
@@ -142,7 +155,9 @@ class TlsTransport(asyncio.Protocol):
         self._outgoing = ssl.MemoryBIO()
         self._tls: ServerTls | None = None
         self._hello = b""
-        self._ended = self._half_open = self._shut = False
+        self._ended = self._half_open = self._shut = self._paused = False
+        self._parts = _FIRST_PARTS
+        self._unread: memoryview | None = None
         self.holder = client or ""
         self.deadline = 0.0
 
@@ -157,13 +172,18 @@ class TlsTransport(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._above is not None:
-            self._decrypt(data)
+            if len(data) > 2 * _RECORD and self._parts > 0:
+                self._unread = memoryview(data)
+                self.transport.pause_reading()
+                self._read_on()
+            else:
+                self._decrypt(data)
             return
         self._hello += data
         if len(self._hello) > _MAX_WAITING:
             # With its last word of the handshake a client may send as much as it likes.
             self.transport.pause_reading()
-        self._handshakes.queue(self)
+        self._handshakes.queue(self, self._tls is not None)
 
     def go_on(self) -> None:
         """Continue the handshake with the received data."""
@@ -201,6 +221,24 @@ class TlsTransport(asyncio.Protocol):
         above = self._above = make(tls)
         above.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
+
+    def _read_on(self) -> None:
+        """Decrypt the next part of a large read. The socket is not read before the last one."""
+        unread = self._unread
+        if unread is None or self._paused or self.transport.is_closing():
+            return
+        self._parts -= 1
+        if len(unread) > _RECORD:
+            self._unread = unread[_RECORD:]
+            self._handshakes.loop.call_soon(self._read_on)
+        else:
+            self._unread = None
+            self.transport.resume_reading()
+        try:
+            self._decrypt(bytes(unread[:_RECORD]))
+        except Exception:
+            self.transport.abort()  # as the event loop does for `data_received`
+            raise
 
     def _decrypt(self, data: bytes) -> None:
         size = _at_once(data)
@@ -262,6 +300,7 @@ class TlsTransport(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._handshakes.leave(self)
+        self._unread = None
         above, self._above = self._above, None
         if above is not None:
             above.connection_lost(exc)
@@ -331,10 +370,15 @@ class TlsTransport(asyncio.Protocol):
         return self.transport.is_closing()
 
     def pause_reading(self) -> None:
+        self._paused = True
         self.transport.pause_reading()
 
     def resume_reading(self) -> None:
-        self.transport.resume_reading()
+        paused, self._paused = self._paused, False
+        if self._unread is None:
+            self.transport.resume_reading()
+        elif paused:
+            self._handshakes.loop.call_soon(self._read_on)
 
     def get_write_buffer_size(self) -> int:
         return self.transport.get_write_buffer_size()

@@ -52,8 +52,11 @@ def test_buffers_stay_small(tmp_path: Path) -> None:
     socket = SimpleNamespace(
         write=sent.extend, is_closing=lambda: False, get_extra_info=lambda *_: ("127.0.0.1", 1)
     )
+    socket.pause_reading, socket.resume_reading = Mock(), Mock()
+    soon: list[Any] = []
+    handshakes = Mock(loop=SimpleNamespace(call_soon=soon.append))
     certificates: Any = SimpleNamespace(accept=accept)
-    transport = TlsTransport(Mock(), certificates, lambda _: above, None)
+    transport = TlsTransport(handshakes, certificates, lambda _: above, None)
     transport.connection_made(socket)  # type: ignore[arg-type]
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = trusting().wrap_bio(incoming, outgoing, server_hostname="a.smart-app.test")
@@ -67,7 +70,19 @@ def test_buffers_stay_small(tmp_path: Path) -> None:
 
     client.write(bytes(1_000_000))
     transport.data_received(outgoing.read())
-    assert sum(len(call.args[0]) for call in above.data_received.call_args_list) == 1_000_000
+    # The first large read is decrypted only as far as the protocol wants it.
+    transport.pause_reading()
+    soon.pop()()
+    assert not soon
+    assert above.data_received.call_count <= 1
+    transport.resume_reading()
+    while soon:
+        assert not socket.resume_reading.called
+        soon.pop()()
+    assert socket.resume_reading.called
+    client.write(bytes(1_000_000))
+    transport.data_received(outgoing.read())
+    assert sum(len(call.args[0]) for call in above.data_received.call_args_list) == 2_000_000
     transport.write(bytes(1_000_000))
     assert len(sent) > 1_000_000
     assert 16_384 <= made[0].most <= 3 * 16_384

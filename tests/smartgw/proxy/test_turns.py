@@ -81,7 +81,7 @@ def test_costly_work_takes_turns_by_address() -> None:
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
-    queue = turns.TurnQueue(loop)
+    queue = turns.TurnQueue(loop, lambda: 0.0)
 
     class Work:
         def __init__(self, name: str) -> None:
@@ -101,6 +101,38 @@ def test_costly_work_takes_turns_by_address() -> None:
         soon.pop()()
         assert len(seen) == before + 1
     assert seen == ["a1", "b1", "a2"]
+
+
+def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
+    """9.4: other addresses do not wait for that rest, and a result makes up for a few turns."""
+    soon: list[Callable[[], None]] = []
+    later: list[Callable[[], None]] = []
+    seen: list[str] = []
+    loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, do: later.append(do))
+    queue = turns.TurnQueue(loop, lambda: len(seen))
+
+    class Work(str):
+        __slots__ = ()
+
+        def go_on(self) -> None:
+            seen.append(self[0])
+            if self[0] == "g":
+                queue.credit("g")
+
+    def run(holders: str = "") -> str:
+        before = len(seen)
+        for number, holder in enumerate(holders):
+            queue.add(holder, Work(f"{holder}{number}"))
+        while soon:
+            soon.pop()()
+        return "".join(seen[before:])
+
+    assert run("b" * 9) == "bbb"
+    assert run("gggg") == "gggg"
+    later.pop()()
+    assert run() == "b"
+    queue.credit("b")
+    assert run() == "b"
 
 
 CHUNKS = st.lists(
