@@ -103,6 +103,7 @@ MODULES = (
     "smartgw.routing.persistent_map",
     "smartgw.routing.snapshot",
     "smartgw.routing.wellknown",
+    "smartgw.rules.criteria",
     "smartgw.rules.document",
     "smartgw.rules.index",
     "smartgw.rules.paths",

@@ -23,6 +23,7 @@ from smartgw.callers.key_set import parse_keys
 from smartgw.callers.tokens import key_set
 from tests import work, work_inputs
 from tests.gateway import Cluster, identity_of
+from tests.servers import Nats
 from tests.work import MOST, Meter
 from tests.work_inputs import Input
 
@@ -147,8 +148,8 @@ class Mutation:
         return data[:at] + bytes((chance.randrange(256),)) + data[at + 1 :]
 
 
-def ways(site: work.Site) -> list[Way]:
-    """Return all ways in, with what is tried first."""
+def ways(site: work.Site, ruled: work.Site) -> list[Way]:
+    """Return all ways in, with what is tried first. The app of `ruled` has hard rules."""
     described, message = work.description, work_inputs.MESSAGE_BYTES
     registered, record = work.app_record, work_inputs.RECORD_BYTES
     enrolled = work.enrolment_record
@@ -160,6 +161,7 @@ def ways(site: work.Site) -> list[Way]:
     requests, answers = work_inputs.requests(), work_inputs.answers()
     return [
         Way("requests", work.Asked(site, WAIT), requests, b"\r\n", head),
+        Way("routes", work.Asked(ruled, WAIT), work_inputs.routed(), b"\r\n", head),
         Way("cookies", work.kept_callers(), work_inputs.COOKIES, b"\r\n", head),
         Way("answers", work.Answered(site, WAIT), answers, b"\r\n", head),
         Way("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
@@ -208,11 +210,12 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--table", action="store_true", help="measure the table only")
     args = parser.parse_args(argv)
     seed = random.SystemRandom().getrandbits(32) if args.seed is None else args.seed
-    cluster = Cluster()
+    cluster, stored = Cluster(), Cluster(nats=Nats(jetstream=True).start())
     try:
-        site = work.Site(cluster)
+        site, ruled = work.Site(cluster), work.Site(stored)
+        ruled.rule(work_inputs.hard_rules())
         plain = site.plain()
-        found = ways(site)
+        found = ways(site, ruled)
         if args.table:
             faults = table(found, plain)
         else:
@@ -232,6 +235,8 @@ def main(argv: Sequence[str]) -> int:
         print(f"a plain request costs {plain * 1e6:.0f} us; {faults} inputs cost too much")
     finally:
         cluster.stop()
+        stored.stop()
+        stored.nats.stop()
     return 1 if faults else 0
 
 

@@ -104,6 +104,12 @@ class Site:
         self.host.stop()
         self.gateway.stop()
 
+    def rule(self, rules: object) -> None:
+        """Give the app rules. The bus must have JetStream."""
+        for path, body in (("", {}), ("/rules", rules)):
+            status, said = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
+            assert status in (200, 201), said
+
     def used(self) -> float:
         """Return the seconds of CPU that the gateway has used."""
         return proc.cpu_seconds([self.gateway.pid])

@@ -10,6 +10,7 @@ import json
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import product
 
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw_hosts.protocol.identity import encode64
@@ -453,6 +454,51 @@ def names(make: Make, most: int) -> Iterator[Input]:
 
 PATTERNS = (*(f"*{number}y*" for number in range(16)), *(f"{number}*y" for number in range(984)))
 """Apps that a host may serve, as many as there may be, and each hard to tell."""
+
+
+# ---- routes ----
+
+
+def hard_rules() -> dict[str, object]:
+    """Return rules with hundreds of matches of each kind that takes long to try."""
+    forks = product(*(("a", f"{{v{number}}}") for number in range(9)))
+    matches: list[dict[str, object]] = [{"prefix": "/" + "/".join(parts)} for parts in forks]
+    for number in range(600):
+        matches += [
+            {"prefix": "/h", "headers": {"a": f"*a{number}a*"}},
+            {"prefix": "/c", "cookies": {"a": f"*a{number}a*"}},
+            {"prefix": "/q", "query": {"a": f"*a{number}a*"}},
+            {"prefix": "/s", "headers": {"a": "*".join(f"aa{number}") + "*"}},
+            {"prefix": f"/v/{'a' * (number % 25)}{{v}}{'a' * (number // 25)}"},
+        ]
+    routes = [{"name": f"r{n}", "match": matches[n : n + 16]} for n in range(0, len(matches), 16)]
+    guard = {"addresses": {"deny": ["192.0.2.0/24"]}}
+    closed = {"name": "closed", "match": [{"path": "/Closed/"}], "plugins": [guard]}
+    return {"routes": [*routes, closed, {"name": "all"}]}
+
+
+def routed() -> Iterator[Input]:
+    """Requests for an app with `hard_rules`. Short ones too, which no bound refuses early."""
+
+    def input_of(form: bytes, unit: bytes, most: int) -> Input:
+        def made(size: int) -> bytes:
+            units = [unit.replace(b"#", b"%d" % number) for number in range(size // len(unit))]
+            return request(APP, *form.replace(b"@", b"".join(units)[:size]).split(b"\n"))
+
+        return Input(f"{form!r} with {most} bytes of {unit!r}", made, most)
+
+    in_paths = b"a /a / /A % %25 %41/ %2F %5C ;/ /%C3%A4 %C3%A4 /%253B%252F%255C;%00/".split()
+    units = {
+        b"/h\na: @": (b"a", b"a#b#a"),
+        b"/s\na: @": (b"a", b"a#"),
+        b"/c\nCookie: @": (b";", b"a=#;", b"a=a#b#a;"),
+        b"/q?@": (b"&", b"%", b"a=#&", b"%61=%61#&"),
+        b"/a" * 9 + b"/%@": (b"25",),
+        **dict.fromkeys((b"/a" * 9 + b"/@", b"/v/@", b"/@"), tuple(in_paths)),
+    }
+    for form, some in units.items():
+        for unit, most in product(some, (30, 120, 500, 2_000, 4_000, 8_000)):
+            yield input_of(form, unit, most)
 
 
 # ---- credentials ----

@@ -6,7 +6,6 @@ unless the exchange is `stopped`. `Limits.charge` is an example.
 """
 
 import random
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -28,10 +27,9 @@ from smartgw.routing.policy import AppState
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.trial import RolloutSide
 from smartgw.routing.wellknown import is_reserved
-from smartgw.rules.costly import CostlyRoutes
 from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.routed import Routed
-from smartgw.rules.table import FREE_LOOKS, MAX_LOOKS, FoundRoute, Missing, RouteTable
+from smartgw.rules.table import Missing
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
@@ -45,11 +43,6 @@ _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 # A name of a module is found three times faster than a member of an enumeration.
 _ACTIVE: Final[AppState] = AppState.ACTIVE
 _NONE: Final[tuple[PluginEntry, ...]] = ()
-
-
-def _route_of(exchange: Exchange, rules: RouteTable, looks: int) -> FoundRoute | Missing:
-    request, sni = exchange.request, exchange.downstream.client_address.server_name
-    return rules.find(request.method, exchange.hostname, sni, request.target, request.lines, looks)
 
 
 class Filters:
@@ -76,7 +69,6 @@ class Filters:
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}
-        self._costly = CostlyRoutes()
         self._by_app: dict[str, int] = {}
         self._pseudonym = settings.cluster.encode()
         self._id_prefix = b"%x-" % random.SystemRandom().getrandbits(64)
@@ -318,24 +310,14 @@ class Filters:
         if rules is None or not rules.rows:
             exchange.routed = Routed(None, plugins)
             return None
-        found = _route_of(exchange, rules, FREE_LOOKS)
-        if isinstance(found, Missing) and found.reason is Reason.HEAD_TOO_LARGE:
-            found = self._costly_route(exchange, rules)
+        request, sni = exchange.request, exchange.downstream.client_address.server_name
+        found = rules.find(request.method, exchange.hostname, sni, request.target, request.lines)
         if isinstance(found, Missing):
             exchange.routed = Routed(None, plugins)
             exchange.routed.allow = found.allow
             return found.reason
         exchange.routed = Routed(found, plugins + found.route.plugins)
         return None
-
-    def _costly_route(self, exchange: Exchange, rules: RouteTable) -> FoundRoute | Missing:
-        now = time.monotonic()
-        if not self._costly.has_time(now):
-            exchange.detail = "The app's routes take too many comparisons for this request."
-            return Missing(Reason.OVERLOADED)
-        found = _route_of(exchange, rules, MAX_LOOKS)
-        self._costly.spend(now, time.monotonic() - now)
-        return found
 
     def common(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
         """Return the plugins that all requests of the app meet, whatever their route is."""

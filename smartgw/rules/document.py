@@ -191,7 +191,8 @@ def fits(glob: Glob, value: bytes) -> bool:
     if not value.startswith(first) or not value.endswith(last):
         return False
     place, end = len(first), len(value) - len(last)
-    for part in glob[1:-1]:
+    for number in range(1, len(glob) - 1):
+        part = glob[number]
         place = value.find(part, place, end)
         if place < 0:
             return False

@@ -3,10 +3,13 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from smartgw.rules.criteria import Check, checks_of
 from smartgw.rules.document import Route, RouteMatch
 from smartgw.rules.paths import VARIABLE, Segments, folded
 
 _ENDLESS: Final = 1 << 60
+_STEP_BYTES: Final = 128
+"""Bytes around a variable whose comparison takes as long as a step."""
 
 
 class Row:
@@ -16,12 +19,20 @@ class Row:
         place: its index in that order.
         host, sni: as in `RouteMatch`, empty for any.
         guards: the guards of its route.
+        checks: the criteria of its match.
+        methods: those of its match, None for any.
     """
 
-    __slots__ = ("guards", "host", "match", "place", "route", "sni")
+    __slots__ = ("checks", "guards", "host", "match", "methods", "place", "route", "sni")
 
     def __init__(
-        self, route: Route, match: RouteMatch, host: bytes, sni: bytes, guards: frozenset[str]
+        self,
+        route: Route,
+        match: RouteMatch,
+        host: bytes,
+        sni: bytes,
+        guards: frozenset[str],
+        checks: list[Check],
     ) -> None:
         self.place = 0
         self.route = route
@@ -29,6 +40,19 @@ class Row:
         self.host = host
         self.sni = sni
         self.guards = guards
+        self.checks = checks
+        self.methods = match.methods or None
+
+
+class _Around:
+    """Branches by the bytes around a variable, which are as many `before` and `after` it in all."""
+
+    __slots__ = ("after", "before", "branches")
+
+    def __init__(self, before: int, after: int) -> None:
+        self.before = before
+        self.after = after
+        self.branches: dict[bytes, _Branch] = {}
 
 
 class _Branch:
@@ -36,16 +60,17 @@ class _Branch:
 
     Attributes:
         literals: the next branches by segment.
-        variables: the next branches by what stands before and after the variable of a segment,
-            first by the lengths of these.
+        bare: the next branch for a segment that is just a variable.
+        variables: those for other segments with one, by the lengths around it.
         wholes, prefixes: by host, the matches whose path ends here.
     """
 
-    __slots__ = ("literals", "prefixes", "variables", "wholes")
+    __slots__ = ("bare", "literals", "prefixes", "variables", "wholes")
 
     def __init__(self) -> None:
         self.literals: dict[bytes, _Branch] = {}
-        self.variables: dict[tuple[int, int], dict[tuple[bytes, bytes], _Branch]] = {}
+        self.bare: _Branch | None = None
+        self.variables: dict[tuple[int, int], _Around] = {}
         self.wholes: dict[bytes, list[Row]] = {}
         self.prefixes: dict[bytes, list[Row]] = {}
 
@@ -54,8 +79,12 @@ class _Branch:
         before, variable, after = segment.partition(VARIABLE)
         if not variable:
             return self.literals.setdefault(segment, _Branch())
-        alike = self.variables.setdefault((len(before), len(after)), {})
-        return alike.setdefault((before, after), _Branch())
+        if not before and not after:
+            self.bare = self.bare or _Branch()
+            return self.bare
+        sizes = len(before), len(after)
+        alike = self.variables.setdefault(sizes, _Around(*sizes))
+        return alike.branches.setdefault(before + after, _Branch())
 
 
 class RouteIndex:
@@ -84,26 +113,34 @@ class RouteIndex:
             size = len(segment)
             following: list[_Branch] = []
             for branch in branches:
-                steps += 1 + len(branch.variables)
+                steps += 1 + 2 * len(branch.variables)
                 if steps > most:
                     return found, steps
-                if branch.prefixes:
+                if len(branch.prefixes):
                     found.append(branch.prefixes)
+                if branch.bare is not None and size:
+                    following.append(branch.bare)
                 child = branch.literals.get(segment)
                 if child is not None:
                     following.append(child)
-                for (before, after), alike in branch.variables.items():
+                if not len(branch.variables):
+                    continue
+                for alike in branch.variables.values():
+                    before, after = alike.before, alike.after
                     if size > before + after:
-                        child = alike.get((segment[:before], segment[size - after :]))
+                        steps += (before + after) // _STEP_BYTES
+                        child = alike.branches.get(segment[:before] + segment[size - after :])
                         if child is not None:
                             following.append(child)
             branches = following
             if not branches:
                 break
         for branch in branches:
-            found.append(branch.wholes)
-            found.append(branch.prefixes)
-        return found, steps
+            if len(branch.wholes):
+                found.append(branch.wholes)
+            if len(branch.prefixes):
+                found.append(branch.prefixes)
+        return found, steps + len(branches)
 
 
 def hosts_above(name: bytes) -> list[bytes]:
@@ -129,9 +166,10 @@ def _rows(routes: Iterable[Route]) -> Iterator[Row]:
     for route in routes:
         guards = frozenset(plugin.text for plugin in route.plugins if plugin.guard)
         for match in route.matches:
+            checks = checks_of(match)
             for host in match.hosts or (b"",):
                 for sni in match.sni or (b"",):
-                    yield Row(route, match, host, sni, guards)
+                    yield Row(route, match, host, sni, guards, checks)
 
 
 _Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], int, int, bool]

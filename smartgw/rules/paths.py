@@ -2,16 +2,26 @@
 
 import re
 from dataclasses import dataclass
+from string import hexdigits
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 Segments = tuple[bytes, ...]
 """The decoded segments of a path. Those of `/` are one empty segment."""
 
 VARIABLE: Final = b"\0"
 """Stands in a segment of a pattern for its variable."""
-MAX_WORK: Final = 65_536
-"""Of all readings of a path, the bytes, and 32 for each segment. Usual are some hundred."""
+MAX_WORK: Final = 15_000
+"""Of all readings of a path, in the looks of criteria.py. Usual are some hundred."""
+# Numbers, because Python searches bytes for bytes only after it has raised and caught an error.
+_PERCENT: Final = 37
+_DOT: Final = 46
+_SLASH: Final = 47
+_SEMICOLON: Final = 59
+_BACKSLASH: Final = 92
+_ODD: Final = bytes(
+    [byte in b"%\\;" or bytes([byte]).isupper() or byte > 127 for byte in range(256)]
+)
+_ESCAPES: Final = {(a + b).encode(): bytes.fromhex(a + b) for a in hexdigits for b in hexdigits}
 _END: Final = re.compile(rb"[\0-\x1f\x7f?#]")
 """What ends a decoded path for some hosts, and no name of a page has."""
 _SPACES: Final = b"\x85\xa0"
@@ -36,11 +46,39 @@ class PathPattern:
     whole: bool = False
 
 
+def decoded(text: bytes) -> bytes:
+    """Decode percent escapes once. The same as urllib does, but several times as fast."""
+    if _PERCENT not in text:
+        return text
+    parts = text.split(b"%")
+    for number in range(1, len(parts)):
+        part = parts[number]
+        byte = _ESCAPES.get(part[:2])
+        parts[number] = b"%" + part if byte is None else byte + part[2:]
+    return b"".join(parts)
+
+
+def is_plain(path: bytes) -> bool:
+    """Return whether a raw path has one reading only, in lower case and without dot segments."""
+    before = 0
+    for place in range(len(path)):
+        byte = path[place]
+        if _ODD[byte] or (before == _SLASH and byte in (_SLASH, _DOT)):
+            return False
+        before = byte
+    return before != _SLASH or len(path) == 1
+
+
+def work_of(path: bytes) -> int:
+    """Return the looks that it takes to split and decode a raw path."""
+    return 2 * path.count(_SLASH) + 4 * path.count(_PERCENT)
+
+
 def segments_of(path: bytes) -> Segments:
     """Split a path and decode each segment once. `*` counts as `/`."""
     parts = path[1:].split(b"/")
-    if b"%" in path:
-        return tuple([unquote_to_bytes(part) for part in parts])
+    if _PERCENT in path:
+        return tuple([decoded(part) for part in parts])
     return tuple(parts)
 
 
@@ -74,34 +112,38 @@ def _fold(segment: bytes) -> bytes:
 
 def may_have_dots(path: bytes) -> bool:
     """Return whether a lax host could read a dot segment in a raw path."""
-    if b"/." not in path and b"%" not in path and b"\\" not in path:
+    if b"/." not in path and _PERCENT not in path and _BACKSLASH not in path:
         return False
-    ways = readings(path, slashed=False)
+    ways, _ = readings(path, slashed=False)
     return ways is None or any([has_dots(way) for way in ways])
 
 
-def readings(raw: bytes, *, slashed: bool) -> list[Segments] | None:
+def readings(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
     """Return all ways to read a raw path, the exact one first, except for those that ignore case.
 
     A host may take any of the steps in any order and several times. None: there are too many, as
-    only an attack has.
+    only an attack has. The second result is the looks that it took.
 
     Args:
         slashed: a slash at the end may be added too, because some pattern has one.
     """
-    found = {segments_of(spelling): None for spelling in _before_decoding(raw)}
+    spellings = _before_decoding(raw)
+    work = len(spellings) * work_of(raw)
+    if work > MAX_WORK:
+        return None, 0
+    found = {segments_of(spelling): None for spelling in spellings}
     left = list(found)
-    work = 0
     while left:
         path = left.pop()
-        work += 32 * len(path) + sum(map(len, path))
+        whole = b" ".join(path)
+        work += 50 + 10 * len(path) + len(whole) // 4 + work_of(whole) + 2 * whole.count(_BACKSLASH)
         if work > MAX_WORK:
-            return None
-        for following in _read_on(path, slashed):
+            return None, work
+        for following in _read_on(path, whole, slashed):
             if following not in found:
                 found[following] = None
                 left.append(following)
-    return list(found)
+    return list(found), work
 
 
 def _before_decoding(raw: bytes) -> list[bytes]:
@@ -109,23 +151,22 @@ def _before_decoding(raw: bytes) -> list[bytes]:
     found = [raw]
     if raw[-1:] in _SPACES:
         found.append(raw.rstrip(_SPACES))
-    if b"\\" in raw and b"%" in raw:
+    if _BACKSLASH in raw and _PERCENT in raw:
         found += [path.replace(b"\\", b"/") for path in found]
-    if b";" in raw and b"%" in raw:
+    if _SEMICOLON in raw and _PERCENT in raw:
         found += [_PARAMETERS.sub(b"", path) for path in found]
     return found
 
 
-def _read_on(path: Segments, slashed: bool) -> list[Segments]:
-    """Return the path after each step that a lax host may take next."""
-    whole = b" ".join(path)
+def _read_on(path: Segments, whole: bytes, slashed: bool) -> list[Segments]:
+    """Return the path after each step that a lax host may take next. `whole`: it, joined."""
     found: list[Segments] = []
-    if b"%" in whole:
-        found.append(tuple([unquote_to_bytes(segment) for segment in path]))
+    if _PERCENT in whole:
+        found.append(tuple([decoded(segment) for segment in path]))
     for slash in (b"/", b"\\"):
-        if slash in whole:
+        if slash[0] in whole:
             found.append(tuple([part for segment in path for part in segment.split(slash)]))
-    if b";" in whole:
+    if _SEMICOLON in whole:
         found.append(tuple([segment.partition(b";")[0] for segment in path]))
     if _END.search(whole):
         found.append(_ended(path))

@@ -4,43 +4,30 @@ All matches of an app stand in one order, made when its rules change. A request 
 whose path and host fit.
 """
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 from smartgw.errors import Reason
-from smartgw.field_names import LINE_NAMES
-from smartgw.rules.document import (
-    HOSTS,
-    MAX_WITHOUT,
-    Criterion,
-    Route,
-    RouteMatch,
-    Rules,
-    SomeHosts,
-    fits,
-)
+from smartgw.rules.criteria import RequestValues, TooManyLooksError, choose_pieces
+from smartgw.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
 from smartgw.rules.index import RouteIndex, Row, hosts_above, in_order
-from smartgw.rules.paths import VARIABLE, Segments, folded, has_dots, readings, segments_of
+from smartgw.rules.paths import (
+    VARIABLE,
+    Segments,
+    folded,
+    has_dots,
+    is_plain,
+    readings,
+    segments_of,
+    work_of,
+)
 
-# Without any of these, and in lower case, a path has one reading only.
-_ODD: Final = re.compile(rb"[%\\;A-Z\x80-\xff]|//|/\Z")
 _ANY_HOST: Final = [b""]
 _Ends = dict[bytes, list[Row]]
 """Rows whose paths fit, by host."""
-MAX_LOOKS: Final = 50_000
-"""Segments and matches that a request is compared with, and values that it has for a text with
-`*`. Usual are some ten; more would keep other requests waiting."""
-FREE_LOOKS: Final = 1_500
-"""Enough to try 1,000 routes of one path. Requests that need more are limited by costly.py."""
-_LOOK_BYTES: Final = 256
-"""Bytes of values whose search takes as long as one look."""
-
-
-class _TooManyLooksError(Exception):
-    """A request has more values than can be compared."""
+_STEP: Final = 4
+"""Looks for a step in the index."""
 
 
 @dataclass(frozen=True)
@@ -72,121 +59,57 @@ class Missing:
 
 
 class _Asked:
-    """A request. `hosts` are those of rows that fit its hostname.
+    """A request.
 
-    Fields, cookies and query are parsed when the first match asks for them.
+    Attributes:
+        hosts, snis: those of rows that fit its hostname, and the name of its connection.
+        allow: the methods of rows that fit but for their method, None without any.
     """
 
-    __slots__ = (
-        *("_cookies", "_headers", "_lines", "_names", "_query", "_text"),
-        *("allow", "hosts", "looks", "method", "sni"),
-    )
+    __slots__ = ("allow", "hosts", "method", "snis", "values")
 
     def __init__(
-        self,
-        method: bytes,
-        hosts: list[bytes],
-        sni: bytes,
-        query: bytes,
-        lines: Sequence[bytes],
-        names: frozenset[bytes],
-        looks: int,
+        self, method: bytes, hosts: list[bytes], snis: set[bytes] | None, values: RequestValues
     ) -> None:
-        """`names`: those of the headers that matches ask for."""
         self.method = method
         self.hosts = hosts
-        self.sni = sni
-        self.allow: set[bytes] = set()
-        self.looks = looks
-        self._text = query
-        self._lines = lines
-        self._names = names
-        self._headers: _Values | None = None
-        self._cookies: _Values | None = None
-        self._query: _Values | None = None
-
-    def spend(self, looks: int) -> None:
-        """Count work for this request. Raises _TooManyLooksError."""
-        self.looks -= looks
-        if self.looks < 0:
-            raise _TooManyLooksError
+        self.snis = snis
+        self.values = values
+        self.allow: set[bytes] | None = None
 
     def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
         """Return the rows whose paths fit. With variables, thousands of patterns may."""
-        found, steps = index.ends(path, self.looks)
-        self.spend(steps + len(found) * len(self.hosts))
+        found, steps = index.ends(path, self.values.looks // _STEP)
+        self.values.spend(_STEP * steps + len(found) * (_STEP + len(self.hosts)))
         return found
 
-    def fits(self, row: Row) -> bool:
-        """Return whether all but path, host and method fit."""
-        self.spend(1)
-        sni, match = row.sni, row.match
-        if sni and sni != self.sni and not (sni[:1] == b"." and self.sni.endswith(sni)):
-            return False
-        if match.headers:
-            if self._headers is None:
-                self._headers = _headers(self._lines, self._names)
-            if not self._meets(self._headers, match.headers):
-                return False
-        if match.cookies:
-            if self._cookies is None:
-                self._cookies = _cookies(self._lines)
-            if not self._meets(self._cookies, match.cookies):
-                return False
-        if match.query:
-            if self._query is None:
-                self._query = _parameters(self._text)
-            if not self._meets(self._query, match.query):
-                return False
-        return True
+    def first(self, fitting: list[_Ends]) -> Row | None:
+        """Return the first row in the order that fits, of those whose path does."""
+        best: Row | None = None
+        for ends in fitting:
+            for host in self.hosts:
+                rows = ends.get(host)
+                if rows is not None:
+                    best = self._better(rows, best)
+        return best
 
-    def _meets(self, values: "_Values", criteria: Sequence[Criterion]) -> bool:
-        for criterion in criteria:
-            given, glob = values.get(criterion.name), criterion.value
-            if glob is None or given is None:
-                if glob is not None or given is not None:
-                    return False
-            elif len(glob) == 1:
-                if glob[0] not in given:
-                    return False
-            else:
-                self.spend(len(given) + sum(map(len, given)) // _LOOK_BYTES)
-                if not any([fits(glob, value) for value in given]):
-                    return False
-        return True
-
-
-_Values = dict[bytes, set[bytes]]
-"""The values of each name. Of several one is enough."""
-
-
-def _headers(lines: Sequence[bytes], names: frozenset[bytes]) -> _Values:
-    found: _Values = {}
-    for line in lines:
-        name = LINE_NAMES[line]
-        if name in names:
-            found.setdefault(name, set()).add(line.partition(b":")[2].strip(b" \t"))
-    return found
-
-
-def _cookies(lines: Sequence[bytes]) -> _Values:
-    found: _Values = {}
-    for line in lines:
-        if line[:7].lower() == b"cookie:":
-            for pair in line[7:].split(b";"):
-                name, equals, value = pair.strip(b" \t").partition(b"=")
-                if equals:
-                    found.setdefault(name, set()).add(value)
-    return found
-
-
-def _parameters(query: bytes) -> _Values:
-    found: _Values = {}
-    for pair in query.replace(b"+", b" ").split(b"&"):
-        if pair:
-            name, _, value = pair.partition(b"=")
-            found.setdefault(unquote_to_bytes(name), set()).add(unquote_to_bytes(value))
-    return found
+    def _better(self, rows: list[Row], best: Row | None) -> Row | None:
+        for row in rows:
+            if best is not None and row.place > best.place:
+                break
+            self.values.spend(1)
+            if self.snis is not None and row.sni not in self.snis:
+                continue
+            methods = row.methods
+            if methods is None or self.method in methods:
+                if self.values.meets(row.checks):
+                    return row
+            elif best is None and self.values.meets(row.checks):
+                self.values.spend(_STEP * len(methods))
+                if self.allow is None:
+                    self.allow = set()
+                self.allow.update(methods)
+        return best
 
 
 class RouteTable:
@@ -219,9 +142,16 @@ class RouteTable:
             FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
         ]
         self._hosts = any(row.host for row in self.rows)
-        self._names = frozenset(one.name for row in self.rows for one in row.match.headers)
+        self._snis = any(row.sni for row in self.rows)
+        # The rows of a match share one list.
+        lists = {id(row.checks): row.checks for row in self.rows}
+        checks = [check for some in lists.values() for check in some]
+        choose_pieces(checks)
+        self._names = {check.name for check in checks}
+        self._literal = rules.literal_paths
         self.index = RouteIndex(self.rows, fold=False)
         paths = [match.path for route in rules.routes for match in route.matches]
+        self._depth = max([len(path.segments) for path in paths], default=0)
         cased = any(folded(path.segments) != path.segments for path in paths)
         self._slashed = any(path.whole and path.segments[-1:] == (b"",) for path in paths)
         self._guards_differ = len({row.guards for row in self.rows}) > 1
@@ -231,105 +161,79 @@ class RouteTable:
         self._always_odd = cased or self._slashed
 
     def find(
-        self,
-        method: bytes,
-        hostname: bytes,
-        sni: bytes,
-        target: bytes,
-        lines: Sequence[bytes],
-        looks: int = MAX_LOOKS,
+        self, method: bytes, hostname: bytes, sni: bytes, target: bytes, lines: Sequence[bytes]
     ) -> FoundRoute | Missing:
-        """Return the route of a request, or why it has none.
+        """Return the route of a request, or why it has none: HEAD_TOO_LARGE for too much work.
 
         Args:
             hostname: in lower case, without a port.
             sni: the name that the TLS connection is for, in lower case. Empty without one.
             target: the target of the request, with its query.
             lines: its field lines.
-            looks: if it needs more, the reason is HEAD_TOO_LARGE.
         """
+        path, _, query = target.partition(b"?")
+        hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
+        snis = set(hosts_above(sni)) if self._snis else None
+        asked = _Asked(method, hosts, snis, RequestValues(query, lines, self._names))
         try:
-            return self._find(method, hostname, sni, target, lines, looks)
-        except _TooManyLooksError:
+            return self._find(path, asked)
+        except TooManyLooksError:
             return Missing(Reason.HEAD_TOO_LARGE)
 
-    def _find(
-        self,
-        method: bytes,
-        hostname: bytes,
-        sni: bytes,
-        target: bytes,
-        lines: Sequence[bytes],
-        looks: int,
-    ) -> FoundRoute | Missing:
-        path, _, query = target.partition(b"?")
-        segments = segments_of(path)
-        hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
-        asked = _Asked(method, hosts, sni, query, lines, self._names, looks)
+    def _find(self, path: bytes, asked: _Asked) -> FoundRoute | Missing:
+        method, plain = asked.method, is_plain(path)
         ways: list[Segments] | None = None
-        odd = _ODD.search(path) is not None
-        if not self.rules.literal_paths:
-            if odd:
-                ways = readings(path, slashed=self._slashed)
-                if ways is None or any([has_dots(way) for way in ways]):
-                    return Missing(Reason.AMBIGUOUS_PATH)
-            elif has_dots(segments):
+        if self._literal or (plain and not (self._guarded and self._always_odd)):
+            asked.values.spend(len(path) if plain else work_of(path))
+            segments = segments_of(path)
+        else:
+            ways, looks = readings(path, slashed=self._slashed)
+            if ways is None or any([has_dots(way) for way in ways]):
                 return Missing(Reason.AMBIGUOUS_PATH)
-        row = self._first(asked.fitting(self.index, segments), asked)
+            asked.values.spend(looks)
+            segments = ways[0]
+        fitting = asked.fitting(self.index, segments)
+        row = asked.first(fitting)
         if row is None:
             if asked.allow:
                 return Missing(Reason.NO_METHOD, tuple(sorted(asked.allow)))
             return Missing(Reason.NO_ROUTE)
-        if self._guarded and (odd or self._always_odd):
-            if ways is None:
-                ways = readings(path, slashed=self._slashed)
-            if ways is None or self._evades(row, ways, asked):
-                return Missing(Reason.AMBIGUOUS_PATH)
+        if self._guarded and ways is not None and self._evades(row, ways, asked, fitting):
+            return Missing(Reason.AMBIGUOUS_PATH)
         if self._guards_differ and not method.isupper():
             # Many frameworks turn a method into capitals before they look at it.
             asked.method = method.upper()
-            if self._evades(row, ways or [segments], asked):
+            if self._evades(row, ways or [segments], asked, []):
                 return Missing(Reason.BAD_REQUEST)
-        if self.rules.literal_paths and _rewrites(row.route) and has_dots(segments):
+        if self._literal and _rewrites(row.route) and has_dots(segments):
             return Missing(Reason.AMBIGUOUS_PATH)
         pattern = row.match.path
         if not pattern.names:
             return self._found[row.place]
+        asked.values.spend(2 * _STEP * len(pattern.segments))
         variables = _values(pattern.segments, pattern.names, segments)
         return FoundRoute(row.route, row.match, variables, len(pattern.segments))
 
-    def _first(self, fitting: Sequence[_Ends], asked: _Asked) -> Row | None:
-        """Return the first row in the order that fits, of those whose path does.
+    def _evades(
+        self, row: Row, ways: Iterable[Segments], asked: _Asked, tried: list[_Ends]
+    ) -> bool:
+        """Return whether a host may read the path as one with a guard that this row lacks.
 
-        The methods of those that do not fit for their method only are added to `asked.allow`.
+        `tried`: rows that are known to lead to no other one.
         """
-        best: Row | None = None
-        method = asked.method
-        for ends in fitting:
-            for host in asked.hosts:
-                for row in ends.get(host, ()):
-                    if best is not None and row.place > best.place:
-                        break
-                    methods = row.match.methods
-                    takes = not methods or method in methods
-                    if (takes or best is None) and asked.fits(row):
-                        if takes:
-                            best = row
-                            break
-                        asked.allow |= methods
-        return best
-
-    def _evades(self, row: Row, ways: Iterable[Segments], asked: _Asked) -> bool:
-        """Return whether a host may read the path as one with a guard that this row lacks."""
-        seen: set[tuple[int, ...]] = set()
-        for way in ways:
-            for index, path in ((self.index, way), (self._folded, folded(way))):
+        seen = {tuple(map(id, tried))}
+        # Behind the longest pattern it only counts that a path goes on.
+        depth = self._depth
+        starts = {(*way[:depth], b"") if len(way) > depth else way: None for way in ways}
+        for way in starts:
+            asked.values.spend(_STEP * (10 + 2 * len(way)) + sum(map(len, way)) // _STEP)
+            for index, path in {(self.index, way): None, (self._folded, folded(way)): None}:
                 fitting = asked.fitting(index, path)
                 places = tuple(map(id, fitting))
                 if places in seen:
                     continue
                 seen.add(places)
-                other = self._first(fitting, asked)
+                other = asked.first(fitting)
                 if other is not None and not other.guards <= row.guards:
                     return True
         return False

@@ -371,16 +371,3 @@ def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
         for client in clients:
             client.send(head.encode())
         assert {client.answer().status for client in clients} == {200}
-
-
-def test_costly_routes_get_a_part_of_the_time_only(plugged: Plugged) -> None:
-    """15.15: a stream of such requests is refused, and others of the same app are served."""
-    routes = [{"name": f"r{n}", "match": [{"query": {"a": f"*x{n}x*"}}]} for n in range(400)]
-    host = plugged.app({"routes": [*routes, {"name": "all"}]})
-    costly = "/?" + "&".join(f"a={n}" for n in range(100))
-    assert ask(plugged, host, costly).status == 200
-    with plugged.gateway.downstream() as client:
-        client.send(f"GET {costly} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode() * 100)
-        assert 503 in [client.answer("GET").status for _ in range(100)]
-    assert ask(plugged, host, "/?a=1").status == 200
-    wait_until(lambda: ask(plugged, host, costly).status == 200)

@@ -20,6 +20,7 @@ from smartgw.proxy.app_rules import read
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.table import AppUpdate
 from smartgw.rules.document import RulesRefused
+from smartgw.rules.paths import decoded
 from smartgw.rules.table import FoundRoute, Missing, RouteTable
 from tests import lax_paths
 
@@ -327,3 +328,37 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
     assert isinstance(table.find(b"GET", b"x", b"", b"/a" * 9 + b"/%41", []), FoundRoute)
     many = b"/a" * 9 + b"/%" + b"25" * 50
     assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEAD_TOO_LARGE)
+
+
+def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
+    """15.15: a long path, query and User-Agent and many cookies are ordinary."""
+    kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
+    routes = [
+        {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n};*"}} for kind, name in kinds]}
+        for n in range(999)
+    ]
+    closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
+    table = RouteTable("shop", read({"routes": [*routes, closed]}))
+    target = b"/Wiki/" + b"%D0%96" * 100 + b"/?q=" + b"%D0%96" * 100 + b"&page=1" * 30
+    cookies = b"Cookie: " + b"; ".join(b"c%d=%060d" % (n, n) for n in range(60))
+    agent = b"User-Agent: " + b"Mozilla/5.0 (X11; Linux x86_64) Chrome/141.0.7390.54 " * 4
+    for more, name in ((b"", "closed"), (b"Robot/998;", "r998")):
+        found = table.find(b"GET", b"x", b"", target, [agent + more, cookies])
+        assert isinstance(found, FoundRoute)
+        assert found.route.name == name
+
+
+@pytest.mark.parametrize("count", [20, 40, 1_000])
+def test_a_long_cookie_is_searched_for_many_texts(count: int) -> None:
+    """15.15: 8 KB of cookies are ordinary too."""
+    matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
+    routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
+    line = b"Cookie: tenant=t%d; s=%b" % (count - 1, b"session-" * 1_000)
+    found = RouteTable("shop", read({"routes": routes})).find(b"GET", b"x", b"", b"/", [line])
+    assert isinstance(found, FoundRoute)
+
+
+def test_escapes_are_decoded_as_urllib_does() -> None:
+    """15.4: broken ones too."""
+    for parts in product((b"", b"%", b"2", b"5", b"f", b"F", b"g"), repeat=5):
+        assert decoded(b"".join(parts)) == unquote_to_bytes(b"".join(parts))
