@@ -28,8 +28,8 @@ SILENT: Final = 2.0
 """Seconds without one after which it is gone: its NATS server ended, or lost its leader."""
 WINDOW: Final = 32
 FIRST_WINDOW: Final = 256
-"""Messages on their way at once, which are parsed in one go while requests wait; and as long as
-nothing is known that could be served."""
+"""Messages on their way at once, which are parsed in one go while requests wait; and in the first
+read of a bucket, also a restored one, before whose end no change comes into force."""
 BACKLOG: Final = 100
 """With more writes still to come, they are handled without pauses. With pauses, fewer than 1,000
 pass in a second, and a suspension behind a large import would wait for minutes."""
@@ -41,6 +41,8 @@ ANSWER_TIMEOUT: Final = 2.0
 """Seconds for an answer about bucket or consumers: while NATS servers elect a leader none comes,
 and asking again is what helps."""
 RETRY: Final = (0.1, 2.0)
+RESTORED: Final = 2.0
+"""Seconds without growth after which a bucket that went back counts as restored."""
 TORN: Final = 60.0
 """Seconds after which the missing end of a batch will not come: somebody has purged it."""
 SOON: Final = 30.0
@@ -266,12 +268,11 @@ class BucketFollower:
                 self._tail = await self._open(revision)
                 await self._until(self.reach(bucket.revision))
             else:
+                await self._until(self._restored(bucket.revision, revision))
                 # Before anything is known, nothing is served that could be held up.
                 self._bus.queue.hurry = self._first = not self._taker.holds
                 await self._read_all(replace=True)
             self._bus.queue.hurry = self._first = False
-            if self._tail is not None:
-                self._tail.window = WINDOW
             self.counters["sessions"] += 1
             _log.info("state: the bucket %s is followed, from revision %d", self._name, self.seen)
             self.fault = ""
@@ -287,6 +288,17 @@ class BucketFollower:
             self._lost.cancel()
             self._close(self._tail)
             self._tail = None
+
+    async def _restored(self, revision: int, known: int) -> None:
+        """Wait while a bucket fills that is far below the `known` revision.
+
+        NATS shows a bucket during its restore. Read then, it would take most apps away.
+        """
+        while revision + BACKLOG < known:
+            await asyncio.sleep(RESTORED)
+            before, revision = revision, await self.last()
+            if revision <= before + BACKLOG:  # these few are the writes of other gateways
+                return
 
     async def _find(self) -> Bucket:
         """Return the bucket. Create it only if no earlier one is known."""
@@ -331,9 +343,9 @@ class BucketFollower:
         self._taker.begin(sweep)
         try:
             reader = self._sweep = await self._open(None)
-            reader.pause = 0.0 if replace else GENTLY
+            reader.pause, reader.window = (0.0, FIRST_WINDOW) if replace else (GENTLY, WINDOW)
             await self._until(self._drain(reader))
-            reader.pause = 0.0
+            reader.pause, reader.window = 0.0, WINDOW
             reader.pull()
             before, self._tail, self._sweep = self._tail, reader, None
             self._close(before)
@@ -429,8 +441,6 @@ class BucketFollower:
         name = f"gw-{secrets.token_hex(8)}"
         start = None if after is None else after + 1
         reader = BucketConsumer(self._bus, self._name, name, self._inbox, after or 0)
-        if self._first:
-            reader.window = FIRST_WINDOW
         created = await self._ask(*jetstream.consumer_question(self._name, name, start))
         pending = created.get("num_pending")
         reader.pending = pending if type(pending) is int else 0
