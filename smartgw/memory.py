@@ -8,6 +8,8 @@ import resource
 import time
 from pathlib import Path
 
+from smartgw import descriptors
+
 _STATM = "/proc/self/statm"
 _CGROUP = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 # A control group without a limit says "max", or in version 1 a number beyond all machines.
@@ -30,7 +32,7 @@ _MANY, _MANY_SECONDS = 1_000, 2.0
 
 
 def keep_for_traffic() -> None:
-    """Configure the allocator and the garbage collector for a process that carries requests.
+    """Configure allocator, descriptors and garbage collector for a process that carries requests.
 
     Call it once after the start.
     """
@@ -38,6 +40,7 @@ def keep_for_traffic() -> None:
         libc = ctypes.CDLL(None)
         for option, value in _ALLOCATOR.items():
             libc.mallopt(option, value)
+    descriptors.grow_table()
     gc.collect()
     gc.freeze()
     gc.set_threshold(_COLLECT_EVERY, 20, 50)

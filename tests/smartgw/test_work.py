@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +47,12 @@ def faults(meter: Meter, inputs: Iterable[Input], plain: float) -> list[str]:
     found = [finding.fault(ROOM * plain) for finding in work.look_at_all(meter, inputs, plain)]
     assert len(found) > 5
     return [fault for fault in found if fault]
+
+
+def test_no_connection_waits_for_a_larger_table_of_descriptors(site: Site) -> None:
+    """9.4: the kernel would hold up all requests, several times at the start of a flood."""
+    status = Path(f"/proc/{site.gateway.pid}/status").read_text()
+    assert int(status.partition("FDSize:")[2].split()[0]) >= 1_024
 
 
 def test_requests(site: Site, plain: float) -> None:
