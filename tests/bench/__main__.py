@@ -27,6 +27,7 @@ from tests.bench.cases import (
     CALLED,
     CASES,
     CROWDS,
+    DIRECT,
     IDLE,
     MANY_HOSTS,
     NAMES,
@@ -210,15 +211,17 @@ class Run:
                         self.rows.append(measure.idle(running))
                     except (LoadFailed, OSError) as failed:
                         say(f"{IDLE}: {running.proxy.name} failed: {failed}", lasting=True)
-            for number, case in enumerate(cases):
+            together: dict[str, list[Turn]] = {}
+            for case in cases:
                 text = post_script(case.body) if case.body else tls_script() if tls else ""
                 script = self._script(case.name, text) if text else None
-                turns = [
+                together.setdefault(DIRECT if case.name == TUNNEL else case.name, []).extend(
                     Turn(case.name, case, running, script)
                     for running in rig.running
                     if running.proxy.takes(case.name)
-                ]
-                left = len(cases) - number + later
+                )
+            for number, turns in enumerate(together.values()):
+                left = len(together) - number + later
                 self.rows += measure.rounds(rig, turns, self.pace, self._until(left))
             self.skipped.update(rig.skipped)
 

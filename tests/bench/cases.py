@@ -65,6 +65,11 @@ class Case:
     hostname: str = HOSTNAME
     half_load: bool = False
 
+    @property
+    def pausable(self) -> bool:
+        """Whether the load can pause. A chat would go on, and clients that wait would bunch up."""
+        return not self.half_load and self.path != CHAT_PATH
+
 
 TUNNEL = "tunnel-1k"
 """Compared with `DIRECT`, whose requests and connections are the same."""

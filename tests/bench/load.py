@@ -6,17 +6,23 @@ Owns the command lines and the reading of the results. What is asked is in cases
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
+from typing import Self
 
+from smartgw.processes.parent import die_with
 from tests.bench.cases import ECHO_HOSTNAME, Case
 
 _UNITS = {"us": 1.0, "ms": 1e3, "s": 1e6, "m": 60e6, "h": 3600e6}
 _TIMEOUT = "10s"
+_LATE_SECONDS = 30
 OWN_OPENSSL = {"OPENSSL_CONF": os.devnull}
 """For all that is measured or loads: with OpenSSL's own list of groups, as on most machines."""
 ROOT = Path(__file__).parents[2]
@@ -157,42 +163,76 @@ end
 """
 
 
+class Load:
+    """A load generator at work on one proxy. It ends by itself, `seconds` after it has begun.
+
+    Raises LoadFailed if it is not installed.
+    """
+
+    def __init__(self, case: Case, port: int, seconds: int, script: Path | None) -> None:
+        self._case = case
+        self._deadline = time.monotonic() + seconds + _LATE_SECONDS
+        self._folder = tempfile.TemporaryDirectory(prefix="smartgw-load-")
+        self._log = Path(self._folder.name, "log")
+        if case.websocket:
+            command = [
+                *(sys.executable, "-m", "tests.bench.websocket", ECHO_HOSTNAME),
+                *(str(port), str(case.connections), str(seconds)),
+            ]
+        elif case.streams:
+            command = h2load_command(case, port, seconds, self._log)
+        else:
+            command = wrk_command(case, port, seconds, script)
+        self._program = command[0]
+        try:
+            self._process = subprocess.Popen(
+                command,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+                cwd=ROOT,
+                env=os.environ | OWN_OPENSSL,
+                preexec_fn=partial(die_with, os.getpid()),  # stopped, it would never end
+            )
+        except FileNotFoundError:
+            self._folder.cleanup()
+            raise LoadFailed(f"{self._program} is not installed") from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        with self._folder, self._process:
+            self._process.kill()
+
+    @property
+    def over(self) -> bool:
+        """Whether it has ended, or should have long ago."""
+        return self._process.poll() is not None or time.monotonic() > self._deadline
+
+    def work_for(self, seconds: float) -> None:
+        """Let it run for a time, then stop it. Its connections stay open."""
+        self._process.send_signal(signal.SIGCONT)
+        time.sleep(seconds)
+        self._process.send_signal(signal.SIGSTOP)
+
+    def result(self) -> Result:
+        """Wait for its end, and return what it has seen. Raises LoadFailed."""
+        try:
+            text, errors = self._process.communicate(timeout=self._deadline - time.monotonic())
+        except subprocess.TimeoutExpired:
+            raise LoadFailed(f"{self._program} did not end in time") from None
+        if code := self._process.returncode:
+            raise LoadFailed(errors.strip()[-1000:] or f"{self._program} ended {code}")
+        if self._case.streams:
+            return parse_h2load(text, self._log.read_text())
+        return read_result(text) if self._case.websocket else parse_wrk(text)
+
+
 def run(case: Case, port: int, seconds: int, script: Path | None) -> Result:
     """Load one proxy once. Raises LoadFailed."""
-    if case.websocket:
-        command = [
-            *(sys.executable, "-m", "tests.bench.websocket", ECHO_HOSTNAME),
-            *(str(port), str(case.connections), str(seconds)),
-        ]
-    elif case.streams:
-        with tempfile.TemporaryDirectory(prefix="smartgw-h2load-") as folder:
-            log = Path(folder, "log")
-            text = _printed(h2load_command(case, port, seconds, log), seconds)
-            return parse_h2load(text, log.read_text())
-    else:
-        command = wrk_command(case, port, seconds, script)
-    text = _printed(command, seconds)
-    return read_result(text) if case.websocket else parse_wrk(text)
-
-
-def _printed(command: Sequence[str], seconds: int) -> str:
-    """What a load generator prints. Raises LoadFailed."""
-    try:
-        done = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=seconds + 30,
-            cwd=ROOT,
-            env=os.environ | OWN_OPENSSL,
-        )
-    except FileNotFoundError:
-        raise LoadFailed(f"{command[0]} is not installed") from None
-    except subprocess.TimeoutExpired:
-        raise LoadFailed(f"{command[0]} did not end within {seconds + 30} s") from None
-    if done.returncode:
-        raise LoadFailed(done.stderr.strip()[-1000:] or f"{command[0]} ended {done.returncode}")
-    return done.stdout
+    with Load(case, port, seconds, script) as load:
+        return load.result()
 
 
 def write_result(result: Result) -> str:

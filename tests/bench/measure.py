@@ -5,15 +5,18 @@ but the load (load.py); which samples count is stats.py's.
 """
 
 import contextlib
+import math
 import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import fmean
 
+from smartgw.proxy.access_log import FLUSH_INTERVAL
 from tests.bench import load, proc, stats
 from tests.bench.cases import HOSTNAME, IDLE, Case
-from tests.bench.load import LoadFailed
+from tests.bench.load import Load, LoadFailed
 from tests.bench.rig import Asker, Rig, Running
 from tests.bench.stats import Row, Sample
 
@@ -23,6 +26,7 @@ _FIRST_CONNECTIONS = 2_000
 _WARM_ROUNDS = 5
 _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
+_SLICE, _BETWEEN_SLICES = 0.05, 0.004
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,11 @@ class Turn:
     case: Case
     running: Running
     script: Path | None
+
+    @property
+    def port(self) -> int:
+        """Where its requests go."""
+        return self.running.site.tls_port if self.case.tls else self.running.port
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +106,11 @@ def at_half_load(turn: Turn) -> Turn:
 
 
 def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
-    """One sample. Raises LoadFailed."""
+    """One sample of a proxy under load without a pause. Raises LoadFailed."""
     running = turn.running
     proc.wait_quiet(pace.patience, _WAIT_FOR_CORES)
     meter = proc.Meter(running.pid, [pid for pid in rig.pids if pid != running.pid])
-    port = running.site.tls_port if turn.case.tls else running.port
-    result = load.run(turn.case, port, pace.seconds, turn.script)
+    result = load.run(turn.case, turn.port, pace.seconds, turn.script)
     cpu, used, others = meter.read()
     memory = proc.memory(running.pid)
     running.empty_log()
@@ -119,11 +127,51 @@ def take(rig: Rig, turn: Turn, pace: Pace) -> Sample:
     )
 
 
+def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float, int]]:
+    """Load all turns in short slices, each for `seconds` in all.
+
+    Return the CPU µs of a request, and the number of errors. Raises LoadFailed.
+
+    The speed of a shared machine changes by a half within seconds. In slices, all meet the same
+    changes. The pauses spoil rates and latencies, so `take` measures those.
+    """
+    duration = math.ceil(seconds * len(turns))
+    spent = dict.fromkeys(turns, 0.0)
+    last: dict[Running, tuple[Turn, float]] = {}
+
+    def hand_over(turn: Turn) -> None:
+        """Charge a proxy's work to its last turn: that includes what it does after a slice."""
+        used = proc.cpu_seconds(proc.tree(turn.running.pid))
+        before, since = last.get(turn.running, (turn, used))
+        spent[before] += used - since
+        last[turn.running] = turn, used
+
+    with contextlib.ExitStack() as stack:
+        loads: dict[Turn, Load] = {}
+        while left := [turn for turn in turns if turn not in loads or not loads[turn].over]:
+            for turn in left:
+                hand_over(turn)
+                if turn not in loads:
+                    started = Load(turn.case, turn.port, duration, turn.script)
+                    loads[turn] = stack.enter_context(started)
+                loads[turn].work_for(_SLICE)
+                time.sleep(_BETWEEN_SLICES)
+        time.sleep(FLUSH_INTERVAL)
+        for turn in turns:
+            hand_over(turn)
+            turn.running.empty_log()
+        results = {turn: loads[turn].result() for turn in turns}
+    return {
+        turn: (spent[turn] * 1e6 / max(1, result.requests), result.errors)
+        for turn, result in results.items()
+    }
+
+
 def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list[Row]:
     """Measure all turns, round after round, so that what disturbs one disturbs all.
 
-    One round is always made, a further one only while `deadline` (monotonic) is not over. What
-    fails is said on stderr and has no row.
+    One round is always made, a further one only while `deadline` (monotonic) is not over. A proxy
+    that fails alone is named on stderr and has no row. Raises LoadFailed.
     """
     samples: dict[Turn, list[Sample]] = {}
     for turn in turns:
@@ -136,14 +184,30 @@ def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list
         if number and time.monotonic() > deadline:
             say(f"{turns[0].name}: time is over after {number} rounds of {pace.rounds}")
             break
-        for turn in list(samples):
-            say(f"{turn.name}: round {number + 1} of {pace.rounds}, {turn.running.proxy.name}")
-            try:
-                samples[turn].append(take(rig, turn, pace))
-            except LoadFailed as failed:
-                say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
-                del samples[turn]
+        progress = f"{turns[0].name}: round {number + 1} of {pace.rounds}"
+        taken = _round(rig, list(samples), pace, progress)
+        samples = {turn: [*samples[turn], sample] for turn, sample in taken.items()}
     return [stats.row(turn.name, turn.running.proxy.name, taken) for turn, taken in samples.items()]
+
+
+def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[Turn, Sample]:
+    """Return a sample of each turn that does not fail."""
+    taken: dict[Turn, Sample] = {}
+    for turn in turns:
+        say(f"{progress}, {turn.running.proxy.name}")
+        try:
+            taken[turn] = take(rig, turn, pace)
+        except LoadFailed as failed:
+            say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
+    busy = [turn for turn in taken if turn.case.pausable]
+    if len(busy) > 1:
+        say(f"{progress}, all in turns")
+        # A round is set aside for all or for none, so that their medians are of the same times.
+        others = fmean(taken[turn].others for turn in busy)
+        for turn, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
+            errors += taken[turn].errors
+            taken[turn] = replace(taken[turn], cpu_us=cpu_us, others=others, errors=errors)
+    return taken
 
 
 def say(text: str, *, lasting: bool = False) -> None:
