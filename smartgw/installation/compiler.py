@@ -44,11 +44,14 @@ CCompiler.compile = compile
 out, name, *files = sys.argv[1:]
 extensions = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
                       group_name=name, multi_file=True)
+for extension in extensions:
+    extension.extra_compile_args += ["-fvisibility=hidden", "-fno-plt"]
 setup(name=name, ext_modules=extensions, packages=[], py_modules=[],
       script_args=["-q", "build_ext", "--build-lib", out, "--build-temp", "objects"])
 """
 """A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
-fast as with -O2, measured, and made in three quarters of the time."""
+fast as with -O2, measured, and made in three quarters of the time. Hidden symbols let modules call
+each other directly."""
 
 _MYPY = """\
 [mypy]

@@ -271,11 +271,11 @@ class Filters:
         vhost = exchange.vhost
         assert vhost is not None
         reason = self.bars(vhost, self._counters.in_flight - 1)
-        if reason is Reason.NOT_READY:
-            exchange.detail = "The app's record cannot be read by this version of the gateway."
-        elif reason is None:
+        if reason is None:
             self._by_app[vhost.app_id] = self._by_app.get(vhost.app_id, 0) + 1
             exchange.admitted = True
+        elif reason is Reason.NOT_READY:
+            exchange.detail = "The app's record cannot be read by this version of the gateway."
         return reason
 
     def bars(self, vhost: VirtualHost, others: int) -> Reason | None:

@@ -97,6 +97,8 @@ def tell_sender(
     """
     epoch = view.epoch
     other = None if epoch == mark.epoch else epoch or "none"
+    if other is None and exchange.reason is None:
+        return
     line = forward_status.line(exchange.reason, exchange.status, _SENT_WORDS[exchange.sent], other)
     if line is not None:
         lines.append(line)

@@ -49,6 +49,7 @@ class ClusterView:
         clusters: the list in force, or None.
         keys: the peers' public keys by id. They stay known when the list expires.
         peers: the other clusters on the list that are not gone.
+        epoch: the epoch of the list in force, or None.
     """
 
     mode: Mode
@@ -56,11 +57,13 @@ class ClusterView:
     clusters: ClusterList | None = None
     keys: Keys = field(default_factory=dict)
     peers: Mapping[str, Cluster] = field(init=False, compare=False, repr=False)
+    epoch: str | None = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         listed = () if self.clusters is None else self.clusters.clusters
         peers = {c.id: c for c in listed if c.counts and c.id != self.own_id}
         object.__setattr__(self, "peers", peers)
+        object.__setattr__(self, "epoch", None if self.clusters is None else self.clusters.epoch)
 
     def owner(self, app_id: str) -> str | None:
         """Return the id of the app's owner, or None if it is unknown.
@@ -78,11 +81,6 @@ class ClusterView:
     def failover(self) -> bool:
         """Whether requests go to other clusters when no host is left here (4.2)."""
         return self.clusters is not None and self.clusters.failover
-
-    @property
-    def epoch(self) -> str | None:
-        """The epoch of the list in force, or None."""
-        return None if self.clusters is None else self.clusters.epoch
 
     @property
     def endpoints(self) -> frozenset[tuple[str, int]]:

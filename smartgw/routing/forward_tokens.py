@@ -11,22 +11,25 @@ from enum import StrEnum
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from struct import Struct
+from typing import Final
 
 from smartgw.callers.consumer import Consumer, ConsumerKind
 from smartgw.rules.document import MAX_WITHOUT, Glob, SomeHosts
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id, check_id
 
-NONCE_BYTES = 16
+NONCE_BYTES: Final = 16
 """Length of both nonces of a peer connection."""
-TAG_BYTES = 16
-KEY_ID_BYTES = 8
-MAX_AGE_MS = 30_000
+TAG_BYTES: Final = 16
+KEY_ID_BYTES: Final = 8
+MAX_AGE_MS: Final = 30_000
 """Maximum difference between a token's time and our clock (contract 4.5)."""
-MAX_REMAINING_MS = (1 << 32) - 1
-MAX_COUNTER = (1 << 64) - 1
+MAX_REMAINING_MS: Final = (1 << 32) - 1
+MAX_COUNTER: Final = (1 << 64) - 1
 
-_PLAIN, _CHOSEN, _CALLED = 1, 2, 3
+_PLAIN: Final = 1
+_CHOSEN: Final = 2
+_CALLED: Final = 3
 """Versions of a token. The second also says which hosts are asked, the third who calls. Only routes
 and apps that are not for everybody need them, so gateways that know only the first still serve all
 others."""
@@ -38,25 +41,26 @@ _FOR_MARKS, _FOR_LINKS = b"smartgw-mark", b"smartgw-link"
 # region of the chosen hosts and of those that are left out), each with its length.
 _KEY = Struct(">B8s")
 _HOW = Struct(">BB8s")
-_NUMBERS = Struct(">QIQ")
-_HOW_AT, _NUMBERS_AT = _KEY.size, _KEY.size + _HOW.size
-_WHO_AT = _NUMBERS_AT + _NUMBERS.size
-_LENGTHS = Struct(">IIII")
+_NUMBERS: Final = Struct(">QIQ")
+_HOW_AT: Final[int] = _KEY.size
+_NUMBERS_AT: Final[int] = _HOW_AT + _HOW.size
+_WHO_AT: Final[int] = _NUMBERS_AT + _NUMBERS.size
+_LENGTHS: Final = Struct(">IIII")
 _MOST_TEXTS = 2 * (1 + MAX_WITHOUT)
 _CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
 _INSIDE = 128
 """Of the byte with the kind of consumer: the client may call any app."""
 _MAX_NAME = 1_024
 """Bytes of a name, an issuer and a role each."""
-_SHORTEST = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
+_SHORTEST: Final[int] = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
 _MOST_OF_CALLER = 1 + 3 * (2 + _MAX_NAME)
 _MOST_OF_WHO = 1 + 16 + 1 + 64 + 2 + APP_ID_BYTES
-_LONGEST = _WHO_AT + _MOST_OF_WHO + _MOST_OF_CALLER + _MOST_TEXTS * (1 + 64) + TAG_BYTES
-_PAD = b"="[0]
+_LONGEST: Final[int] = _WHO_AT + _MOST_OF_WHO + _MOST_OF_CALLER + _MOST_TEXTS * (1 + 64) + TAG_BYTES
+_PAD: Final = 0x3D
 _ANY: Glob = (b"", b"")
 _ALL_HOSTS = SomeHosts()
 """What a route to another app asks for. One to some hosts of its own app names them."""
-_MAX_VALUE = (_LONGEST + 2) // 3 * 4
+_MAX_VALUE: Final[int] = (_LONGEST + 2) // 3 * 4
 
 
 class TokenKind(StrEnum):
@@ -309,10 +313,8 @@ class TokenSigner:
         version = _PLAIN if hosts is None else _CHOSEN
         if consumer is not None or inside:
             version = _CALLED
-        fields = b"%c%b%b%b%b" % (
-            version,
-            self._key.key_id,
-            _how(kind, scheme, epoch),
+        fields = b"%b%b%b" % (
+            _how(version, self._key.key_id, kind, scheme, epoch),
             _NUMBERS.pack(time_ms, remaining_ms, counter),
             _who(client, self._key.receiver, app_id),
         )
@@ -405,8 +407,9 @@ def _decoded(value: bytes) -> bytes | None:
 
 
 @lru_cache(maxsize=1_024)
-def _how(kind: TokenKind, scheme: bytes, epoch: str) -> bytes:
-    return _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+def _how(version: int, key: bytes, kind: TokenKind, scheme: bytes, epoch: str) -> bytes:
+    how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+    return _KEY.pack(version, key) + how
 
 
 @lru_cache(maxsize=1_024)
@@ -518,4 +521,4 @@ def _who_of(
 def _joined(one: bytes, two: bytes, three: bytes, four: bytes) -> bytes:
     """Join four fields unambiguously: first all lengths, then the fields."""
     sizes = _LENGTHS.pack(len(one), len(two), len(three), len(four))
-    return sizes + one + two + three + four
+    return b"%b%b%b%b%b" % (sizes, one, two, three, four)

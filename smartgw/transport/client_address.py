@@ -35,9 +35,9 @@ class ClientAddress:
     """
 
     __slots__ = (
-        *("_authority", "_forwarded", "_lines", "_stranger", "_verifier", "_version"),
+        *("_authority", "_client", "_forwarded", "_lines", "_scheme", "_stranger", "_verifier"),
         *("certificate", "cluster", "covered", "hsts", "link", "peer", "scheme", "trusted"),
-        *("edge", "inside", "server_name", "vouched"),
+        *("edge", "inside", "server_name", "vouched", "_version"),
     )
 
     def __init__(
@@ -66,7 +66,8 @@ class ClientAddress:
         self.inside = False
         self.hsts: int | None = None
         self.link: LinkEnd | None = None
-        self._authority = b""
+        self._client = ""
+        self._scheme = self._authority = b""
         self._version = 0
         self._lines: list[bytes] = []
         self._stranger = stranger
@@ -101,14 +102,19 @@ class ClientAddress:
 
     def forwarding(self, request: RequestHead) -> tuple[str, list[bytes]]:
         """Return the client's address, and the field lines that report it to the host."""
-        forwarded, authority, version = self._forwarded, request.authority, request.version
+        client, scheme, host = self.peer, self.scheme, request.authority
         if self.trusted:
-            client, scheme, host = forwarded.told(self.peer, self.scheme, authority, request.noted)
-            return client, forwarded.lines(client, scheme, host, version)
-        if authority != self._authority or version != self._version:
+            client, scheme, host = self._forwarded.told(client, scheme, host, request.noted)
+        return client, self._told(client, scheme, host, request.version)
+
+    def _told(self, client: str, scheme: bytes, authority: bytes, version: int) -> list[bytes]:
+        """Return the field lines about a client. Often they are those of the last request."""
+        same = client == self._client and scheme == self._scheme and version == self._version
+        if not same or authority != self._authority:
+            self._client, self._scheme = client, scheme
             self._authority, self._version = authority, version
-            self._lines = forwarded.lines(self.peer, self.scheme, authority, version)
-        return self.peer, self._lines
+            self._lines = self._forwarded.lines(client, scheme, authority, version)
+        return self._lines
 
     def caller_scheme(self, request: RequestHead) -> bytes:
         """Return b"http" or b"https": how the client connected, possibly to a trusted proxy."""
@@ -120,7 +126,7 @@ class ClientAddress:
     def marked_forwarding(self, request: RequestHead, mark: ForwardToken) -> list[bytes]:
         """Return the field lines that report the client of a forwarded request to the host."""
         host = request.noted.get(FORWARDED_HOST, request.authority)
-        return self._forwarded.lines(mark.client, mark.scheme, host, request.version)
+        return self._told(mark.client, mark.scheme, host, request.version)
 
     def mark(self, request: RequestHead, sent: bytes) -> ForwardToken | None:
         """Verify the forward token of a request. Return None if it is invalid (contract 4.5).

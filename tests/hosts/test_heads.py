@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from smartgw_hosts.http.heads import (
     HTTP_11,
     LINE_BYTES,
+    MARK,
     NOTED,
     PASS,
     Bounds,
@@ -289,6 +290,19 @@ def test_names_stay_few() -> None:
     with pytest.raises(MessageRefused):
         names[b"X Y"]
     assert b"X Y" not in names.kinds
+
+
+def test_lines_stay_few_and_only_valid_ones_are_known() -> None:
+    """3.11: made-up lines cost bounded memory, and a malformed one is refused each time."""
+    names = FieldNames(kind, bound=10)
+    for number in range(1000):
+        assert names.of_line(b"X-Mark: %d" % number) == MARK
+        assert 0 < len(names.lines) <= 10
+    assert names.of_line(long := b"X: " + b"y" * 1000) == PASS
+    assert long not in names.lines
+    for line in (b"X-Mark: 999\n", b"X-Mark: \0", b"X-Mark", b"X-Mark : 1", b"") * 2:
+        with pytest.raises(MessageRefused):
+            names.of_line(line)
 
 
 @given(st.binary(max_size=8))

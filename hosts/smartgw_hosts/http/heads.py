@@ -20,12 +20,7 @@ from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
 from smartgw_hosts.http.syntax import Bounds as Bounds
 from smartgw_hosts.http.syntax import MessageRefused as MessageRefused
 from smartgw_hosts.http.syntax import is_token as is_token
-from smartgw_hosts.http.syntax import members, name_as_read
-
-
-def _only(allowed: bytes) -> bytes:
-    return bytes(octet if octet in allowed else allowed[0] for octet in range(256))
-
+from smartgw_hosts.http.syntax import members, name_as_read, only
 
 # Kinds of field. From NOTED up those that a caller wants to read; from KEPT up they pass as well;
 # from ALIKE up also in an unusual spelling, which apps could take for the same name.
@@ -52,11 +47,14 @@ HTTP_10: Final = 10
 HTTP_11: Final = 11
 HTTP_2: Final = 20
 
-# Tables that change a text unless it has such bytes only: tried at a third of the cost of removing
-# them.
-_PLAIN_TARGET: Final = _only(LINE_BYTES.translate(None, b"\t #"))
-_PLAIN_HOST: Final = _only(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
+_LINE: Final = only(LINE_BYTES)
+_PLAIN_TARGET: Final = only(LINE_BYTES.translate(None, b"\t #"))
+_PLAIN_HOST: Final = only(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
 _OWS: Final = b" \t"
+# Found by their numbers: for `bytes in bytes`, CPython first raises an exception and drops it.
+_TAB: Final = 0x09
+_SPACE: Final = 0x20
+_COMMA: Final = 0x2C
 _AROUND: Final = len(b"  HTTP/1.1\r\nHost: ")
 """Bytes of a head beside its method, target, host and other lines."""
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
@@ -69,6 +67,7 @@ _HOST_AND_PORT = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z_.-]+)(?::[0-9]*)
 # Options of Connection, which names fields of a head with at most 100, and protocols of Upgrade.
 _MAX_OPTIONS, _MAX_PROTOCOLS = 128, 16
 _MAX_REMEMBERED_NAME = 64
+_MAX_REMEMBERED_LINE: Final = 160
 # Sections of field lines that are remembered: in all some megabytes.
 _MAX_SECTION: Final = 1_024
 _MAX_SECTIONS: Final = 512
@@ -82,12 +81,14 @@ class FieldNames:
 
     Attributes:
         kinds: the kind of each known spelling, in bounded memory.
+        lines: the same for whole field lines.
     """
 
-    __slots__ = ("_answers", "_bound", "_bounds", "_classify", "_sections", "kinds")
+    __slots__ = ("_answers", "_bound", "_bounds", "_classify", "_sections", "kinds", "lines")
 
     def __init__(self, classify: Callable[[bytes], int], bound: int = 4_096) -> None:
         self.kinds: dict[bytes, int] = {}
+        self.lines: dict[bytes, int] = {}
         self._sections: dict[bytes, tuple[RequestHead, int]] = {}
         self._answers: dict[bytes, ResponseHead | None] = {}
         self._bounds: Bounds | None = None
@@ -113,6 +114,25 @@ class FieldNames:
             if len(self.kinds) >= self._bound:
                 self.kinds.clear()
             self.kinds[name] = kind
+        return kind
+
+    def of_line(self, line: bytes) -> int:
+        """Return the kind of a field line. Raises MessageRefused if the line is malformed.
+
+        Where a head is new, most of its lines are not.
+        """
+        kind = self.lines.get(line)
+        if kind is not None:
+            return kind
+        _check_line(line)
+        name, colon, _ = line.partition(b":")
+        kind = self[name]
+        if not colon:
+            raise MessageRefused(400, "a field line has no colon")
+        if len(line) <= _MAX_REMEMBERED_LINE:
+            if len(self.lines) >= self._bound:
+                self.lines.clear()
+            self.lines[line] = kind
         return kind
 
     def section(self, fields: bytes, most: int) -> "RequestHead | None":
@@ -336,8 +356,7 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
             if repeated is not None:
                 return repeated
     lines = head.split(b"\r\n")
-    if head.translate(None, LINE_BYTES) != b"\r\n" * (len(lines) - 1):
-        raise MessageRefused(400, "a line holds a control character or does not end with CRLF")
+    _check_line(lines[0])
     method, target, minor = request_line(lines[0], bounds)
     del lines[0]
     if len(lines) > bounds.fields or len(head) > bounds.field_line:
@@ -354,15 +373,12 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     host = length = coding = connection = upgrade = expect = None
     host_place = 0
     for line in lines:
-        name, colon, value = line.partition(b":")
-        kind = names[name]
-        if not colon:
-            raise MessageRefused(400, "a field line has no colon")
+        kind = names.of_line(line)
         if kind == PASS:
             kept.append(line)
-        elif kind == DROP:
-            pass
-        elif kind == HOST:
+            continue
+        value = line.partition(b":")[2]
+        if kind == HOST:
             if host is not None:
                 raise MessageRefused(400, "more than one Host field")
             host = value.strip(_OWS)
@@ -400,7 +416,7 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     if host is None:
         if minor or authority is None:
             raise MessageRefused(400, "no Host field")
-    elif b"," in host or b" " in host or b"\t" in host or not host:
+    elif _COMMA in host or _SPACE in host or _TAB in host or not host:
         raise MessageRefused(400, "the Host field does not hold one host")
     if authority is None:
         request.authority = host or b""
@@ -506,8 +522,7 @@ def _parse_response(
     head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
     lines = head.split(b"\r\n")
-    if head.translate(None, LINE_BYTES) != b"\r\n" * (len(lines) - 1):
-        raise MessageRefused(502, "a line holds a control character or does not end with CRLF")
+    _check_line(lines[0])
     status, phrase, keep_alive = status_line(lines[0])
     del lines[0]
     if len(lines) > bounds.fields or len(head) > bounds.field_line:
@@ -520,13 +535,12 @@ def _parse_response(
     length = coding = connection = upgrade = None
     length_place = 0
     for line in lines:
-        name, colon, value = line.partition(b":")
-        kind = names[name]
-        if not colon:
-            raise MessageRefused(502, "a field line has no colon")
+        kind = names.of_line(line)
         if kind == PASS:
             kept.append(line)
-        elif kind == LENGTH:
+            continue
+        value = line.partition(b":")[2]
+        if kind == LENGTH:
             if length is not None:
                 raise MessageRefused(502, "more than one Content-Length field")
             length = _content_length(value.strip(_OWS))
@@ -601,6 +615,11 @@ def _parse_response(
     response.marked = marked
     response.noted = noted
     return response
+
+
+def _check_line(line: bytes) -> None:
+    if line.translate(_LINE) != line:
+        raise MessageRefused(400, "a line holds a control character or does not end with CRLF")
 
 
 def _check_size(head: bytes, lines: list[bytes], bounds: Bounds) -> None:

@@ -2,9 +2,18 @@
 
 from typing import Final
 
+
+def only(allowed: bytes) -> bytes:
+    """Return a table for `translate` that changes a text unless it has these bytes only.
+
+    That test takes a third of the time of removing them.
+    """
+    return bytes(octet if octet in allowed else allowed[0] for octet in range(256))
+
+
 # RFC 9110 5.5: HTAB, SP, VCHAR and obs-text may stand in a line; CR and LF only between lines.
 LINE_BYTES: Final = bytes([9, *range(32, 127), *range(128, 256)])
-_TOKEN_BYTES: Final = (
+_TOKEN: Final = only(
     b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 )
 
@@ -53,7 +62,7 @@ class Bounds:
 
 def is_token(text: bytes) -> bool:
     """Return whether text is a token (RFC 9110 5.6.2)."""
-    return bool(text) and not text.translate(None, _TOKEN_BYTES)
+    return bool(text) and text.translate(_TOKEN) == text
 
 
 def members(value: bytes, most: int, between: bytes = b",") -> list[bytes]:
