@@ -25,11 +25,17 @@ from mypyc.build import mypycify
 from setuptools import setup
 from distutils.ccompiler import CCompiler  # setuptools' own
 
+DIRECT_CALLS = "-fvisibility=hidden", "-fno-plt"
+
 def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debug=0,
             extra_preargs=None, extra_postargs=None, depends=None):
     macros, objects, last, options, build = self._setup_compile(
         output_dir, macros, include_dirs, sources, depends, extra_postargs)
     arguments = self._get_cc_args(options, debug, extra_preargs)
+    if len(sources) > 1:
+        # Each module begins with these two headers, which took a quarter of gcc's time.
+        self._compile(f"build/__native_{name}.h.gch", f"build/__native_internal_{name}.h", ".h",
+                      arguments, last, options)
     # The largest first, so that no core is left with one at the end.
     files = sorted(build.items(), key=lambda item: -os.path.getsize(item[1][0]))
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
@@ -45,13 +51,13 @@ out, name, *files = sys.argv[1:]
 extensions = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
                       group_name=name, multi_file=True)
 for extension in extensions:
-    extension.extra_compile_args += ["-fvisibility=hidden", "-fno-plt"]
+    extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
 setup(name=name, ext_modules=extensions, packages=[], py_modules=[],
       script_args=["-q", "build_ext", "--build-lib", out, "--build-temp", "objects"])
 """
 """A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
-fast as with -O2, measured, and made in three quarters of the time. Hidden symbols let modules call
-each other directly."""
+fast as with -O2, measured, and made in three quarters of the time. `DIRECT_CALLS` spares the calls
+between modules the dynamic linker's tables."""
 
 _MYPY = """\
 [mypy]
