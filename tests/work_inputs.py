@@ -498,7 +498,7 @@ def routed() -> Iterator[Input]:
     }
     for form, some in units.items():
         for unit, most in product(some, (30, 120, 500, 2_000, 4_000, 8_000)):
-            yield input_of(form, unit, most)
+            yield input_of(form, unit, max(most, 2 * len(unit)))  # half of it has a unit, too
 
 
 # ---- credentials ----
