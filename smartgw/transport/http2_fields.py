@@ -54,6 +54,7 @@ _OF_CONNECTIONS: Final = frozenset(
     (b"connection", b"upgrade", b"keep-alive", b"proxy-connection", b"transfer-encoding")
 )
 """Fields that HTTP/2 messages must not have (RFC 9113 8.2.2)."""
+_COLON: Final = 0x3A
 _BODILESS: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
 
@@ -152,16 +153,20 @@ def request_fields(
     request: RequestHead, forwarding: list[bytes], request_id: bytes, scheme: bytes
 ) -> OutgoingFields:
     """Return the field section of a request to a host."""
-    lines = [*request.lines, *forwarding]
+    lines = [line for line in request.lines if not _is_host(line)] + forwarding
     add_framing(lines, request, None)
-    lines.append(b"X-Request-Id: " + request_id)
     return [
         (b":method", request.method),
         (b":scheme", scheme),
         (b":authority", request.authority),
         (b":path", request.target),
-        *[field for field in plain_fields(lines) if field[0] != b"host"],
+        *plain_fields(lines),
+        _new_tuple(NeverIndexedHeader, (b"x-request-id", request_id)),
     ]
+
+
+def _is_host(line: bytes) -> bool:
+    return len(line) > 4 and line[4] == _COLON and line[:4].lower() == b"host"
 
 
 def connect_fields(fields: OutgoingFields, protocol: bytes) -> OutgoingFields:

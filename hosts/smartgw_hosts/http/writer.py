@@ -6,7 +6,10 @@ are cheap if they follow at once.
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+JOIN_LIMIT: Final = 16_384
+"""Bytes that are copied to leave in one write with those before them. More are not worth it."""
 
 
 class FlushQueue:
@@ -116,7 +119,9 @@ class BufferedWriter:
         return bool(posted)
 
     def write(self, data: bytes) -> None:
-        if self._posted:
+        if self._posted and len(data) <= JOIN_LIMIT:
+            data, self._posted = self._posted + data, b""
+        elif self._posted:
             self.flush()
         self._transport.write(data)
 

@@ -30,7 +30,7 @@ from smartgw_hosts.http.heads import (
     only_lengthens,
     parse_request,
 )
-from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 
 _PHRASES: Final = {
     **{status.value: b" " + status.phrase.encode() for status in HTTPStatus},
@@ -43,7 +43,6 @@ _HTTP2_SECONDS = 1.0
 """Timeout for that byte. Without it, the request is refused as HTTP/1."""
 # Pipelined bytes that are held while an exchange is on; more stays in the socket.
 _MAX_PIPELINED: Final = 65_536
-_JOIN_LIMIT: Final = 16_384
 # A refused client is read from for at most this many linger times, however busily it sends.
 _LINGER_ROUNDS = 6
 
@@ -432,7 +431,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             lines.append(b"Connection: keep-alive")
         fields = b"\r\n".join(lines)
         phrase = phrase or _PHRASES.get(status, b" ")
-        if len(payload) <= _JOIN_LIMIT:
+        if len(payload) <= JOIN_LIMIT:
             self.transport.post(
                 b"HTTP/1.1 %d%b\r\n%b\r\n\r\n%b" % (status, phrase, fields, payload)
             )
@@ -448,7 +447,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.await_progress(written=True)
         if not self._chunked_out:
             self.transport.write(payload)
-        elif len(payload) <= _JOIN_LIMIT:
+        elif len(payload) <= JOIN_LIMIT:
             self.transport.write(chunk(payload))
         else:
             self.transport.writelines((b"%x\r\n" % len(payload), payload, b"\r\n"))

@@ -32,7 +32,7 @@ from smartgw_hosts.http.heads import (
     only_lengthens,
     parse_response,
 )
-from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 from smartgw_hosts.protocol.challenge import BODY_BYTES, Proof, Verdict
 
 # A connection that was used this recently is not asked whether it still lives, except for writes.
@@ -42,8 +42,6 @@ _FRESH_SECONDS: Final = 0.5
 MAX_INTERIM: Final = 64
 _MAX_OPENING_BYTES = 8_192
 """Maximum size of the response that proves the other side's key."""
-# Small bodies leave in the same write as their head, large ones are not copied for it.
-_JOIN_LIMIT: Final = 16_384
 
 
 NO_KEEPALIVE = "closes after each answer: put the sidecar before it or set upstream.verify"
@@ -427,7 +425,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             payload = chunk(payload)
             if exchange.request_done:
                 payload += last_chunk(exchange.trailers)
-        if len(payload) <= _JOIN_LIMIT:
+        if len(payload) <= JOIN_LIMIT:
             self.transport.write(head + payload)
         else:
             self.transport.write(head)

@@ -301,6 +301,7 @@ class ClientStream(UpstreamStream):
         "_answered",
         "_client",
         "_h2",
+        "_head",
         "_interim",
         "_relay",
         "_upgraded",
@@ -324,6 +325,7 @@ class ClientStream(UpstreamStream):
         self._client = client
         self._h2 = h2
         self._answered = False
+        self._head: ResponseHead | None = None
         self._interim = 0
         self._relay: asyncio.Protocol | None = None
         self._upgraded: str | None = None
@@ -435,9 +437,20 @@ class ClientStream(UpstreamStream):
             if self._web is not None:
                 self._answer_web(exchange, self._web, head, done)
                 return
+            if head.length > 0 and not done and not client.has(self):
+                self._head = head  # the stream's end came with it, so the body follows at once
+            else:
+                self._reply(exchange, head, b"", done)
+
+    def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        """Pass on the head and the first part of the body. `done`: that is all of it."""
+        handler = self._client.handler
+        try:
             if done:
                 self._complete(exchange)
-            handler.run(exchange, handler.reply, head, b"", done)
+            handler.reply(exchange, head, payload, done)
+        except Exception as error:  # other streams came in the same read
+            handler.crashed(exchange, error)
 
     def _answer_web(
         self, exchange: Exchange, web: GrpcWebCall, head: ResponseHead, done: bool
@@ -456,7 +469,10 @@ class ClientStream(UpstreamStream):
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the response body."""
         exchange, relay, handler = self.exchange, self._relay, self._client.handler
-        if payload and relay is not None:
+        head, self._head = self._head, None
+        if head is not None and exchange is not None:
+            self._reply(exchange, head, payload, done)
+        elif payload and relay is not None:
             relay.data_received(payload)
         elif payload and exchange is not None:
             told = payload if self._web is None else self._web.answer_body(payload)
@@ -484,7 +500,7 @@ class ClientStream(UpstreamStream):
         if exchange is not None and error == REFUSED_STREAM and not self._answered:
             handler = self._client.handler
             handler.run(exchange, handler.not_begun)
-        else:
+        elif exchange is not None or self._relay is not None:
             self.lost(Reason.UPSTREAM_RESET, f"the host gave up its answer (error {error})")
 
     def lost(self, reason: Reason, detail: str) -> None:

@@ -45,13 +45,18 @@ class TunnelPool(HostPool):
         return None
 
     def _stream(self) -> UpstreamStream | None:
-        tunnels = self._tunnels
-        order = tunnels if len(tunnels) < 2 else sorted(tunnels, key=_load)
-        for tunnel in list(order):
-            stream = tunnel.open_stream()
+        """Return a stream of the tunnel that has the fewest, or None if all are full."""
+        while True:
+            best: TunnelClient | None = None
+            for tunnel in self._tunnels:
+                if tunnel.has_stream and (best is None or len(tunnel.streams) < len(best.streams)):
+                    best = tunnel
+            if best is None:
+                return None
+            # One that turns out to have ended has no stream from then on.
+            stream = best.open_stream()
             if stream is not None:
                 return stream
-        return None
 
     def is_out(self) -> bool:
         """Return whether a request would be refused now."""
@@ -155,7 +160,3 @@ class TunnelPool(HostPool):
     def count_relay(self, change: int) -> None:
         """Count a relay that has started (1) or ended (-1)."""
         self.outstanding += change
-
-
-def _load(tunnel: TunnelClient) -> int:
-    return len(tunnel.streams)

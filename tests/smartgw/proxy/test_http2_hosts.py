@@ -120,6 +120,41 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
     assert [dict(fields)[b"link"] for fields in new.interim] == [b"</a.css>"]
 
 
+@pytest.mark.parametrize(
+    ("parts", "end", "whole"),
+    [
+        ([b"abcd"], "data", True),
+        ([b"ab", b"", b"cd"], "data", True),
+        ([b"abcd"], "trailers", True),
+        ([b"ab"], "data", False),
+        ([b"abcdef"], "data", False),
+        ([], "trailers", False),
+        ([], "reset", False),
+    ],
+)
+def test_a_response_that_comes_in_one_read(
+    gateway: Gateway, make_host: MakeHost, parts: list[bytes], end: str, whole: bool
+) -> None:
+    """3.13: it passes whole. With another length than it says, the client can tell that."""
+
+    def behaviour(host: HostSide, event: ev.Event) -> None:
+        if isinstance(event, ev.StreamEnded):
+            number = event.stream_id
+            host.h2.send_headers(number, [(":status", "200"), ("content-length", "4")])
+            for place, part in enumerate(parts, 1):
+                host.h2.send_data(number, part, end_stream=end == "data" and place == len(parts))
+            if end == "trailers":
+                host.h2.send_headers(number, [("x-sum", "4")], end_stream=True)
+            elif end == "reset":
+                host.h2.reset_stream(number, _CANCEL)
+        host.flush()
+
+    host = make_host(speaking(behaviour), http2=True)
+    answer = gateway.ask(host.hostname, "/", "POST", body=b"once")
+    assert (answer.status == 200 and answer.complete) == whole
+    assert (answer.body == b"abcd") == whole
+
+
 def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: a secret that came outside of all compression leaves so, in both directions
     (RFC 7541 7.1.3).

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
+from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter, FlushQueue
 
 
 class Transport:
@@ -16,10 +17,12 @@ class Transport:
 
     def __init__(self) -> None:
         self.said: list[str] = []
+        self.writes = 0
         self.closing = False
 
     def write(self, data: bytes) -> None:
         assert not self.closing
+        self.writes += 1
         self.said += data.decode()
 
     def writelines(self, data: tuple[bytes, ...]) -> None:
@@ -86,6 +89,18 @@ def test_posts_of_a_turn_leave_together_at_its_end() -> None:
     one.post(b"d")
     loop.turn()
     assert transports[0].said == ["a", "c", "d"]
+
+
+@pytest.mark.parametrize(("size", "writes"), [(JOIN_LIMIT, 1), (JOIN_LIMIT + 1, 2)])
+def test_a_small_write_takes_along_what_was_posted(size: int, writes: int) -> None:
+    """3.6: a head and the start of its body leave in one packet. A large part is not copied."""
+    transport: Any = Transport()
+    loop: Any = Loop()
+    writer = BufferedWriter(transport, FlushQueue(loop))
+    writer.post(b"h")
+    writer.write(b"b" * size)
+    assert (transport.writes, "".join(transport.said)) == (writes, "h" + "b" * size)
+    assert not writer.has_posted
 
 
 def test_a_turn_can_be_ended_before_other_work() -> None:
