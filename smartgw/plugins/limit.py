@@ -1,7 +1,6 @@
 """The plugin `limit`: a rate limit of its own for some requests."""
 
 import hashlib
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.admission.span import Span
@@ -16,7 +15,6 @@ _MOST: Final = 1_000_000
 _LONGEST: Final = 3_600
 
 
-@dataclass(frozen=True)
 class Charge(Ask):
     """Charges a request to its caller's window.
 
@@ -27,9 +25,10 @@ class Charge(Ask):
         span: its length.
     """
 
-    key: str
-    requests: int
-    span: Span
+    def __init__(self, key: str, requests: int, span: Span) -> None:
+        self.key = key
+        self.requests = requests
+        self.span = span
 
 
 class LimitPlugin(Plugin):

@@ -7,7 +7,6 @@ applies their results.
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,7 +26,6 @@ _MAX_TARGET: Final = 8_192
 _STATUSES: Final = range(200, 600)
 
 
-@dataclass(frozen=True)
 class CallPython(Ask):
     """Calls a function of a plugin file.
 
@@ -36,9 +34,10 @@ class CallPython(Ask):
     only, so half of the calls never need it.
     """
 
-    file: str
-    hook: str
-    encode: Callable[[], bytes]
+    def __init__(self, file: str, hook: str, encode: Callable[[], bytes]) -> None:
+        self.file = file
+        self.hook = hook
+        self.encode = encode
 
 
 FAILED: Final = "failed"

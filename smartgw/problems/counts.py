@@ -167,7 +167,7 @@ class TrafficCounts:
 
 def _count(counts: dict[Any, int], key: tuple[str, ...], count: int) -> bool:
     """Add a count. Return False if there is no room."""
-    if key not in counts and len(counts) >= MAX_KEYS:
+    if len(counts) >= MAX_KEYS and key not in counts:
         return False
     counts[key] = counts.get(key, 0) + count
     return True

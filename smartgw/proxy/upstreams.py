@@ -60,14 +60,14 @@ def following(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> Virtual
 
     `vhost` is that of the app whose rules name the upstreams.
     """
-    failure = Reason.NO_UPSTREAM
+    failure: Reason | None = None
     while routed.left:
         routed.upstream = routed.left.pop(0)
         found = _find(routed, vhost, snapshot)
         if isinstance(found, VirtualHost):
             return found
         failure = found
-    return failure
+    return failure or Reason.NO_UPSTREAM
 
 
 def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
