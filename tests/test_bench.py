@@ -19,10 +19,12 @@ from tests.bench.__main__ import arguments
 from tests.bench.cases import (
     APP,
     CASES,
-    CROWDS,
     DIRECT,
+    FEW,
     HOT_HOSTS,
     IDLE,
+    MANY,
+    MANY_HOSTS,
     MOST_APPS,
     NAMES,
     TUNNEL,
@@ -230,7 +232,7 @@ def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().err
 
 
-@pytest.mark.parametrize("crowd", CROWDS, ids=lambda crowd: crowd.name)
+@pytest.mark.parametrize("crowd", [FEW, MANY, MANY_HOSTS], ids=lambda crowd: crowd.name)
 def test_a_crowd_has_as_many_hosts_and_routes_as_it_says(crowd: Crowd) -> None:
     """12.7: 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]

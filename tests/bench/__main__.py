@@ -29,7 +29,7 @@ from tests.bench.cases import (
     CROWDS,
     DIRECT,
     IDLE,
-    MANY_HOSTS,
+    LARGEST,
     NAMES,
     RULED,
     TUNNEL,
@@ -118,7 +118,7 @@ class Run:
         self.dns_rows: list[Row] = []
         self.limiter: dict[str, float] = {}
         self.skipped: dict[str, str] = {}
-        slow = {MANY_HOSTS.name}
+        slow = {crowd.name for crowd in LARGEST}
         slow |= {case.name for case in CASES if case.half_load and quick}
         usual = [name for name in ALL_NAMES if name not in slow]
         self.cases = chosen(parsed.names, ALL_NAMES) or tuple(usual)
@@ -257,7 +257,7 @@ class Run:
                     (proxy, crowd)
                     for crowd in crowds
                     for proxy in proxies
-                    if crowd is not MANY_HOSTS or proxy.family == "smartgw"
+                    if crowd not in LARGEST or proxy.family == "smartgw"
                 ]
             )
             turns = [

@@ -215,9 +215,11 @@ class Crowd:
 
 FEW = Crowd("many-routes-10", "10 routes to 10 hosts", 10, 10)
 MANY = Crowd("many-routes-100000", "100,000 routes to 1,000 hosts", 100_000, 1_000)
-MANY_HOSTS = Crowd("many-hosts-100000", "100,000 routes to 90,010 hosts", 100_000, 90_010)
-"""Measured for our gateway only, and only if it is named: it takes minutes to start."""
-CROWDS = (FEW, MANY, MANY_HOSTS)
+MANY_HOSTS = Crowd("many-hosts-100000", "110,000 routes to 100,000 hosts", 110_000, 100_000)
+MOST = Crowd("many-routes-1000000", "1,000,000 routes to 1,000 hosts", 1_000_000, 1_000)
+LARGEST = (MANY_HOSTS, MOST)
+"""Measured for our gateway only, and only if they are named: they take minutes to start."""
+CROWDS = (FEW, MANY, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
     *(IDLE, *(case.name for case in RULED.values()), *CALLED),

@@ -193,8 +193,8 @@ class Crowd:
         """Announce all and wait until the gateway routes to all. Raises RuntimeError."""
         healthy, announced, progress = 0, 0, time.monotonic()
         while healthy < len(self._identities):
-            while announced < min(healthy + AT_ONCE, len(self._identities)):
-                self._publish(announced)
+            most = min(healthy + AT_ONCE, len(self._identities))
+            while announced < most and self._publish(announced):
                 announced += 1
             await asyncio.sleep(0.1)
             before = healthy
@@ -208,7 +208,8 @@ class Crowd:
             elif time.monotonic() - progress > _PATIENCE:
                 raise RuntimeError(f"{healthy} of {len(self._identities)} hosts became healthy")
 
-    def _publish(self, number: int) -> None:
+    def _publish(self, number: int) -> bool:
+        """Announce a host. Return False if too much is unsent, as with 1,000 apps a host."""
         self._sequence += 1
         identity = self._identities[number]
         message = Message(
@@ -226,7 +227,7 @@ class Crowd:
                 version="",
             ),
         )
-        self._bus.publish(*encode(message, self._plan.cluster, identity))
+        return self._bus.publish(*encode(message, self._plan.cluster, identity))
 
     async def _healthy(self) -> int:
         host, port = self._plan.gateway.split(":")
