@@ -16,6 +16,7 @@ from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.generations import QUICK, Successor, handing_over
+from tests.http2 import Http2Client
 from tests.servers import PATIENCE, Nats
 from tests.stores import BUCKET
 from tests.tunnelled import tunnelled
@@ -267,3 +268,27 @@ def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int)
     with tunnelled(cluster, gateway, script=each(page)) as host, gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         assert client.answer().status == 400
+
+
+def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gateway) -> None:
+    """3.11, 13.10: its client's connection does not count against the limits for ever."""
+
+    def connections() -> int:
+        return int(gateway.internal("/metrics")[1].split(b"\nsmartgw_connections ")[1].split()[0])
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        assert ended.wait(PATIENCE)
+        accept(connection, request)
+        connection.ended()
+
+    ended = threading.Event()
+    fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+    with tunnelled(cluster, gateway, script=each(behaviour)) as host:
+        with Http2Client(gateway, host.hostname) as client:
+            number = client.request("/", "CONNECT", *fields, end=False)
+            wait_until(lambda: host.upstream.requests)
+            client.send(number, b"")
+            assert client.answer(client.request(hostname="nobody.test")).status == 404
+            ended.set()
+            client.until(lambda: client.streams[number].status)
+        wait_until(lambda: not connections())

@@ -26,12 +26,15 @@ from ngh2.events import (
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.http2_session import (
     CALM,
+    CANCEL,
     INTERNAL_ERROR,
+    NO_ERROR,
     PING_COST,
     Http2Session,
     SessionStream,
 )
 from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.registry.token_bucket import TokenBucket
 
 Pairs = tuple[tuple[bytes, bytes], ...]
 """Names and values."""
@@ -39,6 +42,8 @@ _FLOODED: Final = (CALM, INTERNAL_ERROR)
 """With these the library ends a connection by itself, for empty frames and for resets."""
 _NOTICE_SECONDS: Final = 0.5
 """Time between the two GOAWAY frames, for requests that are on their way."""
+_RESET_RATE, _RESET_BURST = 30, 900
+"""Limits for aborted requests. Servers treat more as an attack, and close the connection."""
 
 
 class ReceivingStream(SessionStream, Protocol):
@@ -186,7 +191,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         streams: the open streams by number.
     """
 
-    __slots__ = ("streams",)
+    __slots__ = ("_resets", "streams")
 
     def __init__(
         self,
@@ -195,6 +200,8 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         bounds: Bounds,
         streams: int,
         window: int,
+        *,
+        any_resets: bool = False,
     ) -> None:
         """Args:
         streams: maximum number of streams at a time.
@@ -206,8 +213,12 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
             ngh2.Setting.MAX_HEADER_LIST_SIZE: bounds.head,
         }
         # With room for all of them, a slow receiver delays only its own response.
-        super().__init__(ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, streams * window)
+        room = streams * window
+        super().__init__(
+            ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, room, any_resets=any_resets
+        )
         self.streams: dict[int, ResponseT] = {}
+        self._resets = TokenBucket(_RESET_RATE, _RESET_BURST)
 
     @abstractmethod
     def _settle(self) -> None:
@@ -222,6 +233,18 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     def has(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self.streams
+
+    def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
+        """Abort a stream, so that the other side stops its work."""
+        if self.has(stream):
+            self._reset(stream.number, error)
+            if self._resets.take(self.loop.time()):
+                # What clients give up from now on, another connection carries.
+                self._leaving = True
+
+    def _let_go(self, number: int) -> None:
+        if number in self.streams:
+            self.cancel(self.streams[number], NO_ERROR)
 
     def _take_events(self) -> None:
         events = cast("list[Any]", self._h2.events())

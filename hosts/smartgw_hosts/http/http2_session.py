@@ -94,7 +94,7 @@ class Http2Session(asyncio.Protocol):
     ) -> None:
         """Args:
         window: flow control window of the whole connection, in bytes.
-        any_resets: a server takes any number of aborted requests for no attack.
+        any_resets: no number of aborted requests is an attack, nor of frames that cross them.
         """
         self.flush_queue = flush_queue
         self.loop = loop
@@ -105,6 +105,7 @@ class Http2Session(asyncio.Protocol):
             max_inbound_header_count=4 * bounds.fields,
             max_continuations=8 + bounds.head // 4_096,
             stream_reset_rate_limit=(_ENDLESS, _ENDLESS) if any_resets else (1_000, 33),
+            glitch_rate_limit=(_ENDLESS, _ENDLESS) if any_resets else (10_000, 330),
         )
         self._h2 = ngh2.Connection(role, most)
         self._h2.initiate_connection(settings)
@@ -247,8 +248,15 @@ class Http2Session(asyncio.Protocol):
             if not h2.queued_body_size(number):
                 # What was said is out, so that this cannot overtake it.
                 self._loose.discard(number)
-                h2.reset_stream(number, NO_ERROR)
-                self.flush_soon()
+                self._let_go(number)
+
+    def _let_go(self, number: int) -> None:
+        """Reset a stream on which this side has said all."""
+        self._reset(number, NO_ERROR)
+
+    def _reset(self, number: int, error: int) -> None:
+        self._h2.reset_stream(number, error)
+        self.flush_soon()
 
     def _allow_windows(self, parts: int) -> None:
         self._windows = min(self._windows + _WINDOWS * parts, _MAX_WINDOWS)

@@ -187,9 +187,7 @@ class AppStream:
         self.reset()
 
     def reset(self) -> None:
-        if self._session.has(self):
-            self._h2.reset_stream(self.number, CANCEL)
-            self._session.flush_soon()
+        self._session.cancel(self)
         if self.paused:
             self._session.resume(self)
 

@@ -29,17 +29,14 @@ from smartgw_hosts.http.heads import (
     ResponseHead,
 )
 from smartgw_hosts.http.http2_roles import Http2ClientSession
-from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, StreamTransport
+from smartgw_hosts.http.http2_session import REFUSED_STREAM, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
-from smartgw_hosts.registry.token_bucket import TokenBucket
 
 STREAMS: Final = 100
 """Maximum number of streams on a connection, unless the host allows fewer."""
 _STREAM_WINDOW: Final = 262_144
 """Flow control window of a response. The connection's window has room for all streams, so a slow
 client delays only its own response."""
-_RESET_RATE, _RESET_BURST = 30, 900
-"""Limits for aborted requests. Hosts treat more as an attack, and close the connection."""
 _LINGER_SECONDS: Final = 5.0
 """Time for the host to read the last data before the connection closes."""
 _NEARLY: Final = 0.01  # timers come a little early
@@ -100,7 +97,6 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "_most",
         "_owner",
         "_poll",
-        "_resets",
         "bounds",
         "deadline",
         "deadlines",
@@ -123,6 +119,8 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         patience: float,
         most: int = STREAMS,
         window: int = _STREAM_WINDOW,
+        *,
+        any_resets: bool = False,
     ) -> None:
         """Args:
         patience: seconds to wait for the host's SETTINGS.
@@ -130,7 +128,9 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         window: flow control window of each response, in bytes.
         """
         handler, self.bounds = opened.handler, opened.bounds
-        super().__init__(handler.flush_queue, opened.loop, opened.bounds, most, window)
+        super().__init__(
+            handler.flush_queue, opened.loop, opened.bounds, most, window, any_resets=any_resets
+        )
         self.handler = handler
         self.opened = opened
         self.names = opened.names
@@ -141,7 +141,6 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self._owner = owner
         self._keep = opened.keep
         self._allowed = self._most = most
-        self._resets = TokenBucket(_RESET_RATE, _RESET_BURST)
         transport = opened.hand_over(self)
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
         self._poll = select.poll()
@@ -275,15 +274,6 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.deadline = min(self.deadline, stream.asked + self.deadlines.answer)
         return number
 
-    def cancel(self, stream: "ClientStream") -> None:
-        """Abort a stream, so that the host stops its work."""
-        if self.has(stream):
-            self._h2.reset_stream(stream.number, CANCEL)
-            self.flush_soon()
-            if self._resets.take(self.loop.time()):
-                # What clients give up from now on, another connection carries.
-                self._leaving = True
-
     def relay(self, change: int) -> None:
         """Count a relay that has started (1) or ended (-1)."""
         self._owner.count_relay(change)
@@ -375,7 +365,8 @@ class ClientStream(UpstreamStream):
             self._client.hold_back(self)
 
     def send_end(self, trailers: list[bytes]) -> None:
-        if self._client.has(self):
+        # The stream of a WebSocket is ended by its relay.
+        if self._client.has(self) and not self._upgrading:
             if fields := plain_fields(trailers):
                 self._h2.send_trailers(self.number, fields)
             else:
@@ -529,12 +520,11 @@ class ClientStream(UpstreamStream):
         """End the exchange after its response.
 
         A host that responded before the end of the request does not need the rest, so the stream is
-        reset.
+        reset. A request for a WebSocket has no end.
         """
         exchange.upstream = None
-        left = not exchange.request_done or (
-            self._client.has(self) and self._h2.queued_body_size(self.number) > 0
-        )
+        sending = self._upgrading or not exchange.request_done
+        left = sending or (self._client.has(self) and self._h2.queued_body_size(self.number) > 0)
         self._forget()
         if left:
             self._client.cancel(self)

@@ -1,8 +1,7 @@
 """One tunnel: a connection that a host has opened, and on which it gets requests (contract 13)."""
 
 import contextlib
-from collections import deque
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 import ngh2
 
@@ -15,7 +14,7 @@ from smartgw.transport.upstream.http2_client import (
     Http2Client,
     Opened,
 )
-from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR
+from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel.windows import FIRST_WINDOW, GROWN, GrowingWindow, Windows
 
 PING_SECONDS: Final = 5.0
@@ -84,7 +83,7 @@ class TunnelClient(Http2Client):
         self._any_resets = admitted.resets == 0
         self._asked_at = 0.0
         self._due = 0.0
-        self._late: deque[TunnelStream] = deque()
+        self._late: dict[SessionStream, int] = {}
         self._missed = 0
         self._pinged = 0.0
         self._places = places
@@ -92,7 +91,9 @@ class TunnelClient(Http2Client):
         self._tunnel_owner = owner
         self._untold = True
         self._grown = windows
-        super().__init__(opened, owner, b"http", _PATIENCE, most, FIRST_WINDOW)
+        super().__init__(
+            opened, owner, b"http", _PATIENCE, most, FIRST_WINDOW, any_resets=self._any_resets
+        )
         self.reports = True
         self.speaks_grpc = admitted.http2
         # Stalled streams hold their own windows only, however far others have grown.
@@ -205,26 +206,22 @@ class TunnelClient(Http2Client):
 
     # ---- what clients give up (13.10) ----
 
-    def cancel(self, stream: ClientStream) -> None:
+    def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
         """Abort a stream. Some hosts end the connection after many, so these wait."""
         if not self.has(stream):
             return
         if self._any_resets or (not self._late and not self._resets.take(self.loop.time())):
-            self._h2.reset_stream(stream.number, CANCEL)
-            self.flush_soon()
+            self._reset(stream.number, error)
             return
         if not self._late:
             self.loop.call_later(_RESETS_SECONDS, self._cancel_late)
-        self._late.append(cast("TunnelStream", stream))
+        self._late[stream] = error
 
     def _cancel_late(self) -> None:
-        while self._late and not self._resets.take(self.loop.time()):
-            stream = self._late.popleft()
-            if self.has(stream):
-                self._h2.reset_stream(stream.number, CANCEL)
-                self.flush_soon()
-        if self._late:
-            self.loop.call_later(_RESETS_SECONDS, self._cancel_late)
+        """Send the resets that may be sent now. Streams that have ended meanwhile need none."""
+        late, self._late = self._late, {}
+        for stream, error in late.items():
+            self.cancel(stream, error)
 
 
 class TunnelStream(ClientStream):

@@ -20,7 +20,7 @@ from tests.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.http2 import Http2Client
 from tests.http2_hosts import HostSide, speaking
 from tests.servers import PATIENCE
-from tests.upstreams import serve
+from tests.upstreams import HANDSHAKE, serve
 
 _REFUSED, _CANCEL = 7, 8
 
@@ -331,3 +331,18 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
         client.h2.end_stream(number)
         client.flush()
         client.until(lambda: stream.ended)
+
+
+def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.13: a host need not reset it (RFC 9113 8.1), and its streams would run out."""
+
+    def behaviour(host: HostSide, event: ev.Event) -> None:
+        if isinstance(event, ev.RequestReceived):
+            host.answer(event.stream_id, b"%d" % host.h2.open_inbound_streams, status="403")
+
+    offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
+    host = make_host(speaking(behaviour, offers), http2=True)
+    for _ in range(2):
+        with gateway.downstream() as client:
+            client.send(HANDSHAKE.format(hostname=host.hostname).encode())
+            assert client.answer().body == b"1"
