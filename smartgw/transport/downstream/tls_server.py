@@ -7,6 +7,7 @@ a flood of them does not delay requests.
 import asyncio
 import contextlib
 import ssl
+import time
 from collections.abc import Callable
 from typing import Any, Final, cast
 
@@ -32,6 +33,9 @@ _SLICE: Final = 1_024
 _FIRST_PARTS: Final = 32
 """So many times a connection's large reads are decrypted a record's size at a time. By then a flood
 has ended it, and the rest of the read has cost nothing."""
+_SECONDS: Final = 0.000_5
+"""After so much decryption the rest of a read waits for the next event loop iteration. Small
+records and new keys cost up to a hundred times as much as other bytes."""
 _ANSWERED: Final = "+"
 """Marks the turns of clients that have answered, which do not wait behind half handshakes."""
 
@@ -173,22 +177,19 @@ class TlsTransport(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._above is not None:
             if len(data) > 2 * _RECORD and self._parts > 0:
-                self._unread = memoryview(data)
-                self.transport.pause_reading()
-                self._read_on()
-            else:
-                self._decrypt(data)
+                self._put_off(data[_RECORD:])
+                data = data[:_RECORD]
+            self._decrypt(data)
             return
         self._hello += data
         if len(self._hello) > _MAX_WAITING:
             # With its last word of the handshake a client may send as much as it likes.
             self.transport.pause_reading()
-        self._handshakes.queue(self, self._tls is not None)
+        if self._tls is not None or has_hello(self._hello):
+            self._handshakes.queue(self, self._tls is not None)
 
     def go_on(self) -> None:
         """Continue the handshake with the received data."""
-        if self._tls is None and not has_hello(self._hello):
-            return
         data, self._hello = self._hello, b""
         if len(data) > _MAX_WAITING:
             self.transport.resume_reading()
@@ -222,32 +223,48 @@ class TlsTransport(asyncio.Protocol):
         above.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
 
+    def _put_off(self, rest: bytes) -> None:
+        """Keep data for `_read_on`, before all that is kept already."""
+        if self._unread is None:
+            self.transport.pause_reading()
+            self._handshakes.loop.call_soon(self._read_on)
+        else:
+            rest += self._unread
+        self._unread = memoryview(rest)
+
     def _read_on(self) -> None:
         """Decrypt the next part of a large read. The socket is not read before the last one."""
         unread = self._unread
         if unread is None or self._paused or self.transport.is_closing():
             return
         self._parts -= 1
-        if len(unread) > _RECORD:
-            self._unread = unread[_RECORD:]
+        size = _RECORD if self._parts > 0 else len(unread)
+        if len(unread) > size:
+            self._unread = unread[size:]
             self._handshakes.loop.call_soon(self._read_on)
         else:
             self._unread = None
             self.transport.resume_reading()
         try:
-            self._decrypt(bytes(unread[:_RECORD]))
+            self._decrypt(bytes(unread[:size]))
         except Exception:
             self.transport.abort()  # as the event loop does for `data_received`
             raise
 
     def _decrypt(self, data: bytes) -> None:
+        if self._ended:
+            return  # nothing after close_notify counts (RFC 8446 6.1)
         size = _at_once(data)
         if len(data) <= size:
             self._incoming.write(data)
             parts = self._records()
         else:
             parts = []
+            until = time.perf_counter() + _SECONDS
             for start in range(0, len(data), size):
+                if start and time.perf_counter() > until:
+                    self._put_off(data[start:])
+                    break
                 some = data[start : start + size]
                 self._incoming.write(some)
                 found = self._records()
