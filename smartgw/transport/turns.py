@@ -37,7 +37,8 @@ class TurnQueue:
 
     Client addresses take turns, so one with many connections does not delay the others.
     A request takes several iterations, and would wait for a flood in each. So an address whose work
-    has led to nothing gets the slow lane, which rests between its turns.
+    has led to nothing gets the slow lane, which rests between its turns. Otherwise the lanes
+    alternate.
     """
 
     def __init__(
@@ -45,7 +46,7 @@ class TurnQueue:
     ) -> None:
         self._loop = loop
         self._clock = clock
-        self._scheduled = self._resting = False
+        self._scheduled = self._resting = self._was_slow = False
         self._fast: _Lane = {}
         self._slow: _Lane = {}
         self._debts: dict[str, int] = {}
@@ -84,7 +85,9 @@ class TurnQueue:
         return self._fast if self._debts.get(holder, 0) < _TRUSTED else self._slow
 
     def _due(self) -> _Lane:
-        return self._slow if self._slow and not self._resting else self._fast
+        if not self._slow or self._resting or (self._was_slow and self._fast):
+            return self._fast
+        return self._slow
 
     def _schedule(self) -> None:
         if self._due() and not self._scheduled:
@@ -96,6 +99,7 @@ class TurnQueue:
         lane = self._due()
         if not lane:
             return
+        self._was_slow = lane is self._slow
         holder = next(iter(lane))
         group = lane.pop(holder)
         connection = next(iter(group))
@@ -110,7 +114,7 @@ class TurnQueue:
         try:
             connection.go_on()
         finally:
-            if lane is self._slow:
+            if self._was_slow:
                 self._slice += self._clock() - begun
             if self._slice >= _SLICE:
                 self._slice, self._resting = 0.0, True

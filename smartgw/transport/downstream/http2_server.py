@@ -21,7 +21,7 @@ from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_roles import Http2ServerSession
-from smartgw_hosts.http.http2_session import INTERNAL_ERROR, StreamTransport
+from smartgw_hosts.http.http2_session import INTERNAL_ERROR, SessionStream, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
 
 _STREAMS: Final = 128
@@ -30,21 +30,27 @@ _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
 _NARROW: Final = 1_024
 """No client that wants its responses begins with smaller windows."""
+_UNCOUNTED: Final = 524_288
+"""Unread bytes that each connection may have: those of one download."""
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
     """A connection from a client or a proxy.
 
     `progressed`: a request or a part of a body has come since the last turn in the `TurnQueue`.
+    `finished`: the largest parts of complete responses that have not left, in bytes. The library
+    keeps a whole part until its last byte has left.
     """
 
     __slots__ = (
         "_frames",
         "_head_due",
         "_late",
+        "_unread",
         "_untaken",
         "client_address",
         "deadline",
+        "finished",
         "handler",
         "listening",
         "progressed",
@@ -66,7 +72,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self._frames = ReceivedFrames()
         self._head_due = NEVER
         self._late = b""
-        self._untaken = 0
+        self._unread = self._untaken = self.finished = 0
 
     # ---- asyncio.Protocol ----
 
@@ -131,8 +137,11 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         return not self._closing and window >= _NARROW
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end()
         self.listening.dismiss(self)
+        self._count_unread(0)
+        if self._late:
+            self.listening.turns.discard(holder_of(self.client_address.peer), self)
+        self._end()
 
     # ---- frames that came ----
 
@@ -159,10 +168,46 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if refused is not None:
             handler.turn_away(exchange, REFUSED_MESSAGE[refused.status], refused.reason)
             return
+        # A WebSocket holds as much as a connection does, and is no request in flight.
+        if request.upgrade and not listening.admit(stream):
+            handler.turn_away(exchange, Reason.OVERLOADED, "no more WebSockets may be open")
+            return
         try:
             handler.accept(exchange)  # not by `run`, which costs more than a filter
         except Exception as error:
             handler.crashed(exchange, error)
+
+    # ---- what waits for the client ----
+
+    def weigh(self) -> None:
+        """Count the unread responses. Abort the connection if its address has too many."""
+        size = max(self._h2.queued_body_size(), self.finished) - _UNCOUNTED
+        if (size > 0 or self._unread) and not self.client_address.trusted:
+            self._count_unread(max(size, 0))
+
+    def _count_unread(self, size: int) -> None:
+        more = size - self._unread
+        if not more:
+            return
+        room, holder = self.listening.unread, holder_of(self.client_address.peer)
+        if more < 0:
+            room.give_back(holder, -more)
+        elif self.transport.is_closing():
+            return
+        elif not room.take(holder, more):
+            self.count_flood()
+            self.transport.abort()
+            return
+        self._unread = size
+
+    def hold_back(self, stream: SessionStream) -> None:
+        super().hold_back(stream)
+        self.weigh()
+
+    def _flush(self) -> None:
+        super()._flush()
+        if self._unread:
+            self.weigh()
 
     # ---- how it ends ----
 
@@ -230,7 +275,7 @@ class Http2Stream(TimedDownstream):
     `said`: the response is complete, but the client has not read all of it.
     """
 
-    __slots__ = ("_bodiless", "_connection", "_h2", "_relay", "held", "number", "said")
+    __slots__ = ("_bodiless", "_connection", "_h2", "_part", "_relay", "held", "number", "said")
 
     def __init__(self, connection: Http2Connection, h2: ngh2.Connection, number: int) -> None:
         super().__init__(connection.client_address, connection.handler, connection.listening)
@@ -240,7 +285,7 @@ class Http2Stream(TimedDownstream):
         self._connection = connection
         self._h2 = h2
         self._bodiless: Exchange | None = None
-        self.held = 0
+        self.held = self._part = 0
         self._relay: asyncio.Protocol | None = None
 
     def begin(self, exchange: Exchange) -> None:
@@ -306,6 +351,7 @@ class Http2Stream(TimedDownstream):
         exchange, relay = self.exchange, self._relay
         if self.said:
             self._connection.credit()
+            self._connection.finished -= self._part
         else:
             self._forget()
         self._relay = None
@@ -348,6 +394,7 @@ class Http2Stream(TimedDownstream):
         self._h2.send_response(self.number, fields, end_stream=done and not payload)
         if payload:
             self._h2.send_data(self.number, payload, end_stream=done)
+            self._part = len(payload)
         connection.flush_soon()
         if connection.listening.retiring:
             connection.leave()
@@ -355,10 +402,12 @@ class Http2Stream(TimedDownstream):
             self._finish(exchange)
         else:
             self.await_progress(written=True)
+            connection.weigh()
 
     def send_body(self, payload: bytes) -> None:
         connection = self._connection
         self._h2.send_data(self.number, payload)
+        self._part = max(self._part, len(payload))
         connection.flush_soon()
         self.await_progress(written=True)
         connection.hold_back(self)
@@ -372,7 +421,8 @@ class Http2Stream(TimedDownstream):
         self._finish(exchange)
 
     def reset(self) -> None:
-        self.said = True
+        if not self.said:
+            self.said, self._part = True, 0
         self._forget()
         self._h2.reset_stream(self.number, INTERNAL_ERROR)
         self._connection.flush_soon()
@@ -388,6 +438,8 @@ class Http2Stream(TimedDownstream):
 
     def _finish(self, exchange: Exchange) -> None:
         self.said = True
+        self._connection.finished += self._part
+        self._connection.weigh()
         self._forget()
         if not exchange.request_done:
             self._connection.want_no_more(self)
@@ -396,7 +448,7 @@ class Http2Stream(TimedDownstream):
         self.exchange = None
         if self.paused:
             self._connection.resume(self)
-        self._connection.listening.watch.discard(self)
+        self._connection.listening.dismiss(self)
 
     # ---- WebSockets ----
 
@@ -421,8 +473,8 @@ class Http2Stream(TimedDownstream):
         """Do nothing: the connection closes its streams."""
 
     def abort(self) -> None:
-        """Abort the stream."""
-        self.reset()
+        """Abort the connection, and with it the stream."""
+        self._connection.abort()
 
     # ---- deadlines ----
 

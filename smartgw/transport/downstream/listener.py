@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 from smartgw import descriptors, memory
 from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
 from smartgw.callers.consumer import ConsumerKind
+from smartgw.calls.room import BodyRoom
 from smartgw.routing.forward_tokens import Keyring
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
@@ -36,6 +37,7 @@ _ROOM_FOR_BATCHES = 32 * BATCH
 _GIVE_BACK_INTERVAL = 0.5
 # What a cluster that left the list has under way may end within such a time.
 _LINK_GRACE = 0.5
+_MAX_UNREAD = 1 << 30
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +82,8 @@ class Listener:
         self.relays: set[Relay] = set()
         self.links: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
+        self.unread = BodyRoom(_MAX_UNREAD)
+        """The bytes of responses that wait for clients of HTTP/2, by address."""
         self._timer: asyncio.TimerHandle | None = None
         self._give_back_at = 0.0
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
@@ -97,7 +101,9 @@ class Listener:
         self._alone = settings.processes.workers == 1
         self._in_all, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
         mib = settings.limits.memory_mib
-        self._pressure = Pressure(mib << 20 if mib is not None else memory.limit())
+        most = mib << 20 if mib is not None else memory.limit()
+        self._pressure = Pressure(most)
+        self.unread.limit = _MAX_UNREAD if most is None else min(_MAX_UNREAD, most // 2)
 
     async def listen(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
 import struct
 import threading
@@ -10,6 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import h2.settings
 import pytest
 
 from tests.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
@@ -483,3 +485,63 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
         assert client.answer(number).status == 400
     assert gateway.ask(host.hostname, "/next").body == b"/next"
     assert b"/smuggled" not in [request.raw_target for request in host.upstream.requests]
+
+
+@pytest.fixture(scope="module")
+def small(cluster: Cluster) -> Iterator[Gateway]:
+    """A gateway with little room for one address."""
+    made = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
+    yield made
+    made.stop()
+
+
+@pytest.mark.parametrize("taken", [0, 249_999])
+def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, taken: int) -> None:
+    """3.12: else a few KiB of requests would take 30 MiB on each connection, also of a client that
+    leaves only the last byte of each.
+    """
+    host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
+    floods = counted(small, "smartgw_floods_total")
+
+    def hoard() -> bool:
+        """Ask for 30 MiB on a new connection. Return whether that has survived."""
+        client = clients.enter_context(Http2Client(small, host.hostname, reads=False))
+        client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
+        client.h2.increment_flow_control_window(1 << 30)
+        with contextlib.suppress(OSError):
+            for _ in range(120):
+                stream = client.streams[client.request()]
+                while not (stream.status and len(stream.body) == taken) and client.receive():
+                    pass
+        return not client.connection.ended
+
+    with contextlib.ExitStack() as clients:
+        assert hoard()
+        assert not all(hoard() for _ in range(7))
+    assert counted(small, "smartgw_floods_total") == floods + 1
+    wait_until(lambda: not counted(small, "smartgw_connections"))
+
+
+def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
+    """3.11, 3.12: each holds a connection to a host, and is no request in flight."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/no":
+            connection.reply(b"", "403 Forbidden")
+        else:
+            accept(connection, request)
+            connection.ended()
+            raise EOFError
+
+    def status(target: str = "/") -> int:
+        fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+        stream = client.streams[client.request(target, "CONNECT", *fields, end=False)]
+        client.until(lambda: stream.status)
+        return stream.status
+
+    host = make_host(each(behaviour))
+    with Http2Client(small, host.hostname) as client:
+        assert [status() for _ in range(8)] == [200] * 7 + [503]
+        client.h2.reset_stream(1, 8)
+        assert [status("/no"), status("/no"), status(), status()] == [403, 403, 200, 503]
+    wait_until(lambda: not counted(small, "smartgw_connections"))

@@ -5,17 +5,22 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.config.fields import DeadlinesConfig
 from smartgw.transport import turns
+from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import Bounds
+from tests.drills.http2 import PREFACE, SETTINGS, frame
 from tests.gateway import Gateway, MakeHost, wait_until
 from tests.upstreams import Connection, Request, each
 
@@ -133,6 +138,33 @@ def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
     assert run() == "b"
     queue.credit("b")
     assert run() == "b"
+
+
+def test_the_slow_lane_never_goes_first_twice() -> None:
+    """9.4: its turns may be so short that it never rests, though each takes an iteration."""
+    soon: list[Callable[[], None]] = []
+    seen: list[str] = []
+    loop: Any = SimpleNamespace(call_soon=soon.append)
+    queue = turns.TurnQueue(loop, lambda: 0.0)
+    for holder in "b" * 9:
+        queue.add(holder, Mock(go_on=partial(seen.append, holder)))
+    for _ in range(3):
+        soon.pop()()
+    for holder in "xyz":
+        queue.add(holder, Mock(go_on=partial(seen.append, holder)))
+    while soon:
+        soon.pop()()
+    assert "".join(seen) == "bbbxbybzbbbb"
+
+
+def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
+    """3.12: it would keep its frames meanwhile, and no limit on connections counts it."""
+    listening = Mock(bounds=Bounds(), deadlines=DeadlinesConfig(), loop=Mock(time=lambda: 0.0))
+    listening.turns = turns.TurnQueue(listening.loop)
+    connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
+    connection.take_over(Mock(), PREFACE + frame(SETTINGS, 0, 0) * 100)
+    connection.connection_lost(None)
+    assert not listening.turns._fast
 
 
 CHUNKS = st.lists(
