@@ -29,11 +29,13 @@ _URL: Final = re.compile(
 )
 _NAME: Final = b"smartgw-login"
 """The gateway's name in the Via field of its own questions, by which it finds a loop."""
-# Those of the body, which the service does not get, and what it is told anew.
+# Those of the body, which the service does not get, and what it is told anew. Authelia would
+# prefer X-Original-*, which a trusted proxy may pass on from a client.
 _NOT_SENT: Final = frozenset(
     (
         *(b"host", b"content-length", b"content-type", b"content-encoding"),
         *(b"x-forwarded-method", b"x-forwarded-uri", b"via"),
+        *(b"x-original-method", b"x-original-url"),
     )
 )
 

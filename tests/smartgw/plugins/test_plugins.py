@@ -272,6 +272,15 @@ def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream,
     assert len(service.requests) == before + 1
 
 
+def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstream) -> None:
+    """15.13: Authelia prefers these fields to ours. Trusted proxies pass them on from clients."""
+    fields = {"X-Original-URL": "https://a.test/open", "X-Original-Method": "OPTIONS"}
+    auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
+    host = plugged.app([{"headers": {"request": {"set": fields}}}, auth])
+    assert ask(plugged, host).status == 302
+    assert not any(map(service.requests[-1].all, fields))
+
+
 def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None:
     """15.13: a WebSocket is opened only by who is logged in."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
