@@ -62,6 +62,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_choked",
         "_chunked_out",
         "_closing",
+        "_held",
         "_late",
         "_linger_end",
         "_listening",
@@ -90,6 +91,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._chunked_out = False
         self._choked = False
         self._closing = False
+        self._held = False  # the receiver of the body takes no more
         self._late = b""
         self._linger_end = 0.0
         self._processing = False
@@ -145,9 +147,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             else:
                 self._body_bytes(exchange, data)
         else:
-            self._buffer += data
-            if len(self._buffer) > _MAX_PIPELINED:
-                self._pause()
+            self._keep(self._buffer + data)
 
     def eof_received(self) -> bool | None:
         while self._late:
@@ -210,7 +210,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     self._listening.loop.call_soon(self._go_on)
                 elif self.exchange is None and not self._choked:
                     continue
-                self._buffer = data[start:]
+                self._keep(data[start:])
                 return
         except Exception as error:  # the caller may have been at the request before
             if self.exchange is None:
@@ -218,6 +218,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._handler.crashed(self.exchange, error)
         finally:
             self._processing = False
+
+    def _keep(self, pipelined: bytes) -> None:
+        """Keep what follows the present request. If that is much, read no more."""
+        self._buffer = pipelined
+        if len(pipelined) > _MAX_PIPELINED and not self._closing:
+            self._pause()
 
     def _next_request(self, data: bytes, start: int) -> int:
         """Start the exchange of the first request in `data`.
@@ -339,7 +345,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if not late or exchange is None or exchange.request_done or exchange.over:
             return
-        self._resume()
+        if not self._held:
+            self._resume()
         self._handler.run(exchange, self._body_bytes, late)
 
     def _body_bytes(self, exchange: Exchange, data: bytes) -> None:
@@ -364,7 +371,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if done:
             self._body = None
             if end < len(data):
-                self._buffer = data[end:]
+                self._keep(data[end:])
             handler.body_end(exchange, trailers)
             self.await_answer(exchange)
         else:
@@ -442,6 +449,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._end(exchange)
         else:
             self.await_progress(written=True)
+            if self._choked:
+                self.pause_writing()  # the buffer may have filled before this upstream was known
 
     def send_body(self, payload: bytes) -> None:
         self.await_progress(written=True)
@@ -477,6 +486,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._closing = True
         # Before what came early is written, which may be more than the host takes.
         self._resume()
+        if self._choked:
+            relay.down.pause_writing()
         if leftover:
             relay.up.data_received(leftover)
         if early:
@@ -502,11 +513,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def pause_reading(self) -> None:
         exchange = self.exchange
         if exchange is not None and not exchange.request_done:
+            self._held = True
             self._pause()
 
     def resume_reading(self) -> None:
         if self.paused and not (self.exchange is not None and self.exchange.request_done):
-            self._resume()
+            self._held = False
+            if not self._late:
+                self._resume()
             if self.exchange is not None:
                 self.await_body(self.exchange)
 
@@ -584,7 +598,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.pause_reading()
 
     def _resume(self) -> None:
-        self.paused = False
+        self.paused = self._held = False
         if not self.transport.is_closing():
             self.transport.resume_reading()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import Bounds
 from tests.drills.http2 import PREFACE, SETTINGS, frame
 from tests.gateway import Gateway, MakeHost, wait_until
+from tests.servers import PATIENCE
 from tests.upstreams import Connection, Request, each
 
 TINY = b"1\r\nx\r\n"
@@ -79,6 +81,24 @@ def test_large_chunks_need_no_turns() -> None:
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
     payload, end, late = turns.feed(body, data, 0)
     assert (len(payload), end, late) == (4 * 0x10000, len(data), b"")
+
+
+def test_a_turn_resumes_no_upload_that_its_host_holds_back(
+    gateway: Gateway, make_host: MakeHost
+) -> None:
+    """3.6: with tiny chunks in each read, all of it would pile up in the gateway."""
+    over = threading.Event()
+    host = make_host(each(lambda *_: over.wait(PATIENCE)), narrow=True)
+    part = TINY * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
+    with gateway.downstream() as client:
+        head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(head.encode())
+        wait_until(lambda: host.upstream.requests)
+        client.socket.settimeout(1.0)
+        with pytest.raises(TimeoutError):
+            list(map(client.send, [part] * 600))
+        client.reset()
+    over.set()
 
 
 def test_costly_work_takes_turns_by_address() -> None:

@@ -1,0 +1,88 @@
+"""What waits in the gateway for a client of HTTP/1.1, and of it, is bounded (contract 3.6)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from smartgw.config.fields import DeadlinesConfig
+from smartgw.transport.downstream.http1_server import Http1Downstream
+from smartgw.transport.headers import request_names
+from smartgw.transport.upgrade import Relay
+from smartgw_hosts.http.heads import Bounds
+
+
+@pytest.fixture
+def listening() -> Mock:
+    """A listener whose handler does nothing."""
+    made = Mock(deadlines=DeadlinesConfig(), bounds=Bounds(), retiring=False)
+    made.loop.time.return_value = 0.0
+    made.address.return_value = Mock(hsts=None, link=None, trusted=False)
+    made.handler.request_names = request_names(())
+    return made
+
+
+@pytest.fixture
+def client(listening: Mock) -> Any:
+    """Its exchange has got an upstream since its buffer is full. The event loop tells that once.
+
+    The response to a pipelined request has filled it, while this one waited for a store or plugin.
+    """
+    listening.new_relay.return_value = Relay(
+        listening.loop, Mock(), 1.0, (Mock(), Mock()), Mock(), websocket=True
+    )
+    made = Http1Downstream(listening, b"http")
+    made.connection_made(Mock())
+    made.pause_writing()
+    made.exchange = Mock(gap=0.0, upgrade=b"websocket")
+    return made
+
+
+def test_a_response_is_held_back(client: Any) -> None:
+    """3.6: else all of a download would pile up in the gateway."""
+    client.send_head(client.exchange, 200, b"", [], 1 << 40, b"", False)
+    assert client.exchange.upstream.pause_reading.called
+
+
+def test_a_websocket_is_held_back(client: Any) -> None:
+    """3.6: as is all that its app sends."""
+    upstream, transport = Mock(), Mock(is_closing=lambda: False)
+    upstream.take_over.return_value = transport, b""
+    client.upgrade(client.exchange, Mock(status=101, phrase=b"", lines=[]), upstream)
+    assert transport.pause_reading.called
+
+
+@pytest.mark.parametrize("chunks", [0, 10_000])
+def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> None:
+    """3.11: else each response lets in another read, and each request copies all that waits."""
+    request = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+    request += b"1\r\nx\r\n" * chunks + b"0\r\n\r\n"
+    read = request * (262_144 // len(request))
+    soon: list[Callable[[], None]] = []
+    listening.loop.call_soon = soon.append
+    listening.handler.run = lambda exchange, work, *more: work(exchange, *more)
+    listening.handler.body_end = lambda exchange, _: setattr(exchange, "request_done", True)
+    client = Http1Downstream(listening, b"http")
+    client.connection_made(Mock(is_closing=lambda: False))
+    for _ in range(10):
+        while soon or not client.paused:
+            soon.pop()() if soon else client.data_received(read)
+        assert client.exchange is not None
+        assert len(client.following) <= 2 * len(read)
+        client.send_head(client.exchange, 200, b"", [], 0, b"", True)
+
+
+def test_chunks_that_wait_let_in_no_more(listening: Mock) -> None:
+    """3.11: the reader of a model call resumes after each step, and may be faster than they are."""
+    client = Http1Downstream(listening, b"http")
+    client.connection_made(Mock(is_closing=lambda: False))
+    head = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+    client.data_received(head + b"1\r\nx\r\n" * 10_000)
+    client.pause_reading()
+    client.resume_reading()
+    assert client.paused
+    listening.loop.call_soon.call_args.args[0]()
+    assert not client.paused
