@@ -31,13 +31,13 @@ class Wire:
     def __init__(self, resets: int = 1_000) -> None:
         self.now = 0.0
         self.later: list[Callable[[], None]] = []
-        self.loop: Any = SimpleNamespace(
+        loop: Any = SimpleNamespace(
             time=lambda: self.now,
             call_soon=lambda _: None,
             call_later=lambda _, do: self.later.append(do),
             create_future=Mock,
         )
-        self.flushes = FlushQueue(self.loop)
+        self.loop, self.flushes = loop, FlushQueue(loop)
         limits = ngh2.Configuration(stream_reset_rate_limit=(resets, 0))
         self.server = ngh2.Connection(ngh2.Role.SERVER, limits)
         self.server.initiate_connection()
