@@ -383,6 +383,12 @@ class ProblemWatch:
             app = None if desired is None else desired.app(app_id)
             return window if app is None or app.limit is None else app.limit
 
+        def needs_hosts(app_id: str) -> bool:
+            # Rules may send all requests elsewhere, and a catalogue always does.
+            if desired is None or (app := desired.app(app_id)) is None:
+                return False
+            return desired.rules(app_id) is None and not (app.terms and app.terms.catalogue)
+
         yield from self.hosts.faults(
             now,
             skewed=gateway.skewed(),
@@ -390,6 +396,7 @@ class ProblemWatch:
             expected=expected,
             peers=view.failover and bool(view.peers),
             duplicates=gateway.duplicates(),
+            missed=filter(needs_hosts, self.traffic.missed()),
         )
         yield from self.traffic.faults(now, limit_of, suspended)
         yield from self._shadowed(desired)

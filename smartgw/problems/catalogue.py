@@ -26,9 +26,9 @@ class _Text:
 _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.APP_DOWN: _Text(
         CRITICAL,
-        "No host of {cluster} serves {app}: the last one was {host}{at}.",
+        "No host of {cluster} serves {app}: {why}.",
         "{effect}",
-        "On {machine}: systemctl start smartgw-host@{host}",
+        "{next}",
     ),
     ProblemId.APP_FAILING: _Text(
         CRITICAL,

@@ -52,6 +52,7 @@ class HostWatch:
         self._healthy: dict[str, int] = {}
         self._known: dict[str, int] = {}
         self._unserved: dict[str, tuple[float, HostRecord]] = {}
+        self._missed: dict[str, float] = {}
 
     @property
     def healthy(self) -> int:
@@ -121,6 +122,7 @@ class HostWatch:
         expected: Callable[[str], bool],
         peers: bool,
         duplicates: Iterable[tuple[str, str]] = (),
+        missed: Iterable[str] = (),
     ) -> Iterator[PartFault]:
         """Yield the faults of hosts and apps.
 
@@ -130,6 +132,7 @@ class HostWatch:
             expected: whether an app is registered and active.
             peers: other clusters can answer reads.
             duplicates: hosts with two processes, and the address of the older one.
+            missed: apps whose recent requests found no host.
         """
         for host_id, address in duplicates:
             facts: dict[str, object] = {"host": host_id, "address": address.partition("://")[2]}
@@ -159,6 +162,15 @@ class HostWatch:
                 down[last.host_id, owns(app_id)].append(app_id)
         for (_, severe), apps in down.items():
             yield self._down(sorted(apps), severe=severe, peers=peers)
+        # Only its requests show an app that never had a host here, or none since the last start.
+        self._missed = {
+            app_id: self._missed.get(app_id, now)
+            for app_id in missed
+            if app_id not in self._known and app_id not in self._unserved
+        }
+        late = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
+        if never := sorted(app_id for app_id in late if expected(app_id) and owns(app_id)):
+            yield self._never_served(never, peers=peers)
 
     def _apps_of(self, host_id: str) -> Sequence[str]:
         known = self._hosts.get(host_id)
@@ -219,25 +231,37 @@ class HostWatch:
         """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
         _, last = self._unserved[apps[0]]
         address, names = last.address.partition("://")[2], named(apps)
+        machine = address.rpartition(":")[0] or "its machine"
         effect = _without_host(names, severe, peers)
         if severe and len(apps) == 1:
             effect += f" If that is intended: smartgw apps retire {names}"
         facts = {
             "app": names,
             "cluster": self._cluster,
-            "host": last.host_id,
-            "at": f" at {address}" if address else "",
-            "machine": address.rpartition(":")[0] or "its machine",
+            "why": f"the last one was {last.host_id}{f' at {address}' if address else ''}",
             "effect": effect,
+            "next": f"On {machine}: systemctl start smartgw-host@{last.host_id}",
         }
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, Subject(kind, name), severity)
 
+    def _never_served(self, apps: Sequence[str], *, peers: bool) -> PartFault:
+        """Return the fault of apps of this cluster that no host has joined."""
+        facts = {
+            "app": named(apps),
+            "cluster": self._cluster,
+            "why": "none has joined this cluster" + (", the owner" if peers else ""),
+            "effect": _without_host(named(apps), True, peers),
+            "next": f"Start a host in {self._cluster}. If one runs, add --check to its command.",
+        }
+        subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
+        return PartFault(ProblemId.APP_DOWN, facts, subject)
+
 
 def _without_host(apps: str, severe: bool, peers: bool) -> str:
     if not severe:
-        return f"Nothing fails yet: the owner cluster of {apps} serves all requests."
+        return f"Nothing fails while the owner cluster of {apps} has a host."
     if peers:
         return f"Writes to {apps} get 503. So do reads, unless another cluster has a host."
     return f"Clients of {apps} get 503."

@@ -135,6 +135,11 @@ class TrafficWatch:
         """Return the requests of an app in the last minute."""
         return self._minute.get(app_id) or AppMinute()
 
+    def missed(self) -> set[str]:
+        """Return the apps with a request of the last minute that found no host."""
+        errors = (key for step in self._steps for key in step.errors)
+        return {app_id for app_id, reason in errors if reason == Reason.NO_UPSTREAM}
+
     def forwards(self) -> Mapping[str, int]:
         """Return the requests of the last minute that other clusters answered, by cluster."""
         total: Counter[str] = Counter()

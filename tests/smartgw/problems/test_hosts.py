@@ -4,10 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.events import EventLog
 from smartgw.problems.hosts import RESTART_SECONDS, HostWatch
 from smartgw.problems.judge import judge
 from smartgw.problems.problem import Problem
+from smartgw.problems.traffic import TrafficWatch
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.faults_told import GATEWAY
@@ -127,6 +129,33 @@ def test_nobody_is_sent_to_the_gateway_that_a_host_dials(reason: str, following:
     watch.follow([replace(host("h0", reason), address="")], [], 10.0)
     (problem,) = problems(watch, 10.0 + RESTART_SECONDS)
     assert problem.next == following
+
+
+def test_an_app_whose_owner_never_had_a_host() -> None:
+    """17.7: it is down while clients ask for it, until a host joins; a start takes some seconds."""
+    watch, traffic, counts = HostWatch("east", EventLog()), TrafficWatch(0.0), TrafficCounts()
+    counts.fail("shop", "no_upstream")
+    counts.fail("blog", "rate_limited")
+    traffic.add(counts, 0.0)
+
+    def told(now: float, *, owner: bool = True) -> list[str]:
+        faults = watch.faults(
+            now,
+            skewed=(),
+            owns=lambda app: owner,
+            expected=lambda app: True,
+            peers=True,
+            missed=traffic.missed(),
+        )
+        return [f"{one.severity} {one.message}" for one in judge(faults, GATEWAY)]
+
+    assert told(0.0) == []
+    assert told(RESTART_SECONDS) == [
+        "critical No host of east serves shop: none has joined this cluster, the owner."
+    ]
+    assert told(RESTART_SECONDS, owner=False) == []
+    watch.follow([host("h0")], [], RESTART_SECONDS)
+    assert told(RESTART_SECONDS) == []
 
 
 def test_apps_that_lose_their_last_host_are_one_problem() -> None:

@@ -26,7 +26,7 @@ LIMITED = PartFault(
 )
 DOWN = PartFault(
     ProblemId.APP_DOWN,
-    dict.fromkeys(("app", "cluster", "host", "at", "machine", "effect"), "x"),
+    dict.fromkeys(("app", "cluster", "why", "effect", "next"), "x"),
     SHOP,
 )
 LOST = PartFault(
