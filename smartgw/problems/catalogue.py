@@ -236,6 +236,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "The first app has them. The others are not served there.",
         "smartgw apps shows the names. Remove them from one app.",
     ),
+    ProblemId.PLUGIN_FAILING: _Text(
+        CRITICAL,
+        "{what} of {app} failed for {failed:,} of {requests:,} requests of the last minute.",
+        "These clients get 503.",
+        "{next}",
+    ),
     ProblemId.PORTS_EXHAUSTED: _Text(
         CRITICAL,
         "{gateway} has no free local port or file descriptor for new connections.",

@@ -46,6 +46,7 @@ class ProblemId(StrEnum):
     LIMITER_DOWN = "limiter_down"
     LOGS_DROPPED = "logs_dropped"
     NAMES_CONTESTED = "names_contested"
+    PLUGIN_FAILING = "plugin_failing"
     PORTS_EXHAUSTED = "ports_exhausted"
     REPORTS_REFUSED = "reports_refused"
     ROLLOUT_STUCK = "rollout_stuck"

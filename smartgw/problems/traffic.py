@@ -32,6 +32,14 @@ MAX_CLUSTERS: Final = 100
 """Clusters to which forwarded requests are reported."""
 _FADING: Final = 1 - STEP / 3600
 """What a step leaves of the usual durations, so that they are those of about an hour."""
+_PLUGINS: Final = {
+    Reason.PLUGIN_FAILED: (
+        "A Python plugin",
+        "The log of the gateway names the file and its error.",
+    ),
+    Reason.AUTH_UNAVAILABLE: ("The login service", "Start the service that forward_auth names."),
+}
+"""What has failed, and the next step, by the reason of the error."""
 
 
 @dataclass(slots=True)
@@ -188,6 +196,7 @@ class TrafficWatch:
         if total.requests >= LEAST:
             if total.failed >= FAILING * total.requests:
                 yield _failing(app_id, app, total)
+            yield from _plugins(app_id, app.errors, total.requests)
             usual = self._usual.get(app_id, {})
             if sum(usual.values()) >= LEAST:
                 yield from _slow(app_id, app, total, median_ms(usual))
@@ -249,6 +258,17 @@ def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
     }
     subject = Subject(SubjectKind.APP, app_id)
     return PartFault(ProblemId.APP_FAILING, facts, subject, requests=total.failed)
+
+
+def _plugins(app_id: str, errors: Mapping[str, int], requests: int) -> Iterator[PartFault]:
+    """Yield a fault if a plugin fails for many requests of an app."""
+    for reason, (what, step) in _PLUGINS.items():
+        if (failed := errors.get(reason, 0)) >= FAILING * requests:
+            facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}
+            subject = Subject(SubjectKind.APP, app_id)
+            yield PartFault(
+                ProblemId.PLUGIN_FAILING, {**facts, "next": step}, subject, requests=failed
+            )
 
 
 def _duration(ms: float) -> str:

@@ -3,6 +3,8 @@
 import pickle
 from typing import Any
 
+import pytest
+
 from smartgw.problems import traffic_history
 from smartgw.problems.counts import MAX_KEYS, TrafficCounts, median_ms
 from smartgw.problems.judge import judge
@@ -76,6 +78,22 @@ def test_an_app_that_fails() -> None:
         problem.message
     )
     assert [traffic.send(("shop-1", 200, 0.01)) for _ in range(STEPS + 1)][-1] == []
+
+
+@pytest.mark.parametrize(
+    ("reason", "what"),
+    [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The login service")],
+)
+def test_a_plugin_that_fails(reason: str, what: str) -> None:
+    """17.8: it is told from 5 % of the requests on."""
+    traffic, counts = Traffic(), TrafficCounts()
+    counts.count("shop", "", 503, 0.0, answered=False)
+    counts.fail("shop", reason)
+    traffic.watch.add(counts, traffic.now)
+    assert traffic.send(("shop-1", 200, 0.01)) == []
+    traffic.watch.add(counts, traffic.now)
+    (problem,) = traffic.send()
+    assert problem.message == f"{what} of shop failed for 2 of 22 requests of the last minute."
 
 
 def test_a_client_over_its_limit() -> None:
