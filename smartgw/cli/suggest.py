@@ -3,10 +3,15 @@
 import difflib
 from collections.abc import Iterable
 
+_SYNONYMS = {"remove": "delete", "rm": "delete", "delete": "remove"}
+"""Words whose most similar name would mislead: `remove` is not `resume`."""
+
 
 def nearest(text: str, names: Iterable[str]) -> str | None:
     """Return the most similar name, ignoring case, or None if none is similar."""
     folded = {name.casefold(): name for name in names}
+    if (same := _SYNONYMS.get(text)) in folded:
+        return same
     found = difflib.get_close_matches(text.casefold(), folded, n=1, cutoff=0.65)
     return folded[found[0]] if found else None
 

@@ -70,6 +70,7 @@ def test_examples_can_be_copied() -> None:
         ("Hosts", "there is no command Hosts; did you mean hosts?"),
         ("xyz", "there is no command xyz"),
         ("apps suspned shop", "there is no action suspned; did you mean suspend?"),
+        ("apps remove shop", "there is no action remove; did you mean delete?"),
         ("zones exprot x", "there is no action exprot; did you mean export?"),
         ("hosts --stat healthy --endpont x", "arguments: --endpont; did you mean --endpoint?"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
