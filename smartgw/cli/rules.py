@@ -112,11 +112,12 @@ def _order(table: "RouteTable") -> Iterator[str]:
             row.route.name,
             str(row.route.priority),
             match_text(row),
+            ", ".join(plugin.name for plugin in row.route.plugins) or "-",
             target_text(row.route),
         )
         for number, row in enumerate(table.rows, 1)
     ]
-    heads = ("", "ROUTE", "PRIORITY", "FITS", "TO")
+    heads = ("", "ROUTE", "PRIORITY", "FITS", "PLUGINS", "TO")
     yield from listing(heads, rows, "no routes: the app's hosts get all requests")
 
 

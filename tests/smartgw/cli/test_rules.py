@@ -76,3 +76,11 @@ def test_a_trial_names_what_goes_elsewhere(
         (one["request"], one["before"], one["after"]): one["count"] for one in told["elsewhere"]
     }
     assert (found, told["unsure"], told["requests"]) == (moved, 0, len(REQUESTS))
+
+
+def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """15.8: a closed path does not look as if the hosts served it."""
+    (tmp_path / "after.json").write_text(json.dumps(AFTER))
+    assert cli.main(["rules", "shop", "--try", str(tmp_path / "after.json")]) == 0
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]
+    assert line.split()[-2:] == ["respond", "hosts"]
