@@ -11,9 +11,11 @@ from typing import Final
 from smartgw.problems.changes import MAX_CHANGES, ReportedChange
 from smartgw.state.durable import MAX_CHANGE, ChangeRefused, DurableState, PastWrite
 from smartgw.state.records import (
+    App,
     Record,
     RecordKind,
     Unreadable,
+    app_key,
     app_of_key,
     decode,
     kind_of,
@@ -57,6 +59,22 @@ async def past_change(durable: DurableState, generation: int) -> list[PastRecord
         some = revisions[at : at + _AT_ONCE]
         found += await asyncio.gather(*(_past_record(durable, one) for one in some))
     return [record for record in found if record is not None] or None
+
+
+async def past_app(durable: DurableState, app_id: str, generation: int) -> App | None:
+    """Return an app as it was at a generation, or None if no such record is kept.
+
+    Raises ChangeRefused, StateUnavailable.
+    """
+    desired, key = durable.desired, app_key(app_id)
+    revision, present = generation - desired.lift, desired.stored(key)
+    if present is not None and present.revision <= revision:
+        return desired.app(app_id)
+    later = await durable.past(revision + 1, key)
+    if later is None or not later.replaces or later.replaces > revision:
+        return None
+    record = _record(_kept(await durable.past(later.replaces)))
+    return record if isinstance(record, App) else None
 
 
 async def _deleted_along(durable: DurableState, write: PastWrite) -> list[int]:

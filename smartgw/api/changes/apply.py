@@ -106,13 +106,15 @@ class ApplyApi:
         body: RollbackWrite = call.body
         try:
             past = await past_change(self._durable(), body.generation)
+            if past and not await sees_past(call, past, self._durable(), body.generation):
+                past = None
         except StateUnavailable as error:
             raise not_stored(error) from None
         except ChangeRefused:
             if call.sees(None):
                 raise
             past = None  # nobody can tell whose it was
-        if past is None or not sees_past(call, past, self._durable().desired):
+        if past is None:
             message = f"no change with the generation {body.generation} is kept"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
         document = ChangeDocument(

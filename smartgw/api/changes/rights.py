@@ -1,14 +1,15 @@
 """Keeps the changes of a tenant's service to its own records (contract 16.16)."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 
 from smartgw.api.changes.document import ChangeDocument
 from smartgw.api.operations import Call
 from smartgw.api.rights import check_deployments, need, tenant_named, unknown
 from smartgw.callers.rights import Right
-from smartgw.changes.history import PastRecord
+from smartgw.changes.history import PastRecord, past_app
 from smartgw.state.desired import Desired
+from smartgw.state.durable import DurableState
 from smartgw.state.records import App, app_key, app_of_key
 from smartgw.state.rule_records import ruled_app
 
@@ -42,14 +43,24 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
         check_deployments(rights, desired, after, app)
 
 
-def sees_past(call: Call, past: Iterable[PastRecord], desired: Desired) -> bool:
-    """Return whether all records of a past change were the caller's, and still are."""
-    tenants: dict[str, set[str | None]] = {}
-    for one in past:
-        apps = (one.before, one.after, desired.app(_app_of(one.key)))
-        found = (app.belongs_to for app in apps if isinstance(app, App))
-        tenants.setdefault(_app_of(one.key), set()).update(found)
-    return all(call.sees(tenant) for some in tenants.values() for tenant in some or (None,))
+async def sees_past(
+    call: Call, past: Sequence[PastRecord], durable: DurableState, generation: int
+) -> bool:
+    """Return whether all records of a past change were the caller's, and still are.
+
+    Raises ChangeRefused, StateUnavailable.
+    """
+    if call.sees(None):
+        return True
+    app_ids = {_app_of(one.key) for one in past}
+    apps = [app for one in past for app in (one.before, one.after) if isinstance(app, App)]
+    # Rules name no tenant, and the id of their app may have been another tenant's then.
+    for app_id in app_ids - {app.app_id for app in apps}:
+        if not app_id or (app := await past_app(durable, app_id, generation)) is None:
+            return False
+        apps.append(app)
+    apps += filter(None, map(durable.desired.app, app_ids))
+    return all(call.sees(app.belongs_to) for app in apps)
 
 
 def _app_of(key: str) -> str:

@@ -12,6 +12,7 @@ from smartgw.callers.rights import Right
 from smartgw.cli import main
 from smartgw.plugins.passwords import hash_password
 from tests.gateway import seed_file
+from tests.rolling import marked
 from tests.smartgw.api.issuing import token
 from tests.tenanted import Platform, Told, platform_of
 from tests.upstreams import Connection
@@ -140,6 +141,24 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
     code = platform.done("POST", "/page/write", token=token(may=["read"]))["code"]
     page = platform.done("POST", "/page/token", token=code)["token"]
     assert platform.call("DELETE", "apps/bank", token=page).outcome == (403, "not_allowed")
+
+
+def test_the_id_of_a_deleted_app_brings_none_of_its_past(platform: Platform) -> None:
+    """16.14, 16.16: the dry run of a rollback shows rules, which may have passwords."""
+
+    def written(bearer: str, mark: str) -> object:
+        platform.done("PUT", "apps/heir", {}, bearer)
+        change = {"rules": {"heir": marked(mark)}}
+        generation = platform.done("POST", "changes", change, bearer)["generation"]
+        return {"generation": generation, "force": True, "dry_run": True}
+
+    theirs = written(BETA, "of-beta")
+    platform.done("DELETE", "apps/heir", token=BETA)
+    own = written(ACME, "of-acme")
+    for limit in (1, 2):
+        assert platform.call("POST", "rollbacks", theirs, ACME).outcome == (404, "unknown_change")
+        assert "of-acme" in str(platform.done("POST", "rollbacks", own, ACME))
+        platform.done("PUT", "apps/heir", {"limit": limit}, ACME)
 
 
 def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tuple[int, str]]:
