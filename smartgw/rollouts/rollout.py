@@ -11,7 +11,7 @@ from itertools import count
 from typing import Final
 
 from smartgw.changes.facts import with_facts
-from smartgw.changes.references import upstream_apps
+from smartgw.changes.references import apps_named
 from smartgw.rollouts.core.pieces import FIRST, HEAD, RolloutPiece, piece_key
 from smartgw.rollouts.core.progress import RolloutProgress, UnixTime
 from smartgw.rollouts.core.strategy import RolloutValue, Strategy
@@ -59,7 +59,7 @@ class Pinned:
 
     Attributes:
         apps: the ids of the apps whose record or rules change, or `PLATFORM`.
-        needs: these, and the apps that the new rules send requests to.
+        needs: these, and the apps that the new rules and catalogues send requests to.
         names: the key of the record that claims each label and hostname.
     """
 
@@ -67,8 +67,8 @@ class Pinned:
         self.change = change
         ids = (app_of_key(key) or ruled_app(key) for key in change)
         self.apps = frozenset(app_id for app_id in ids if app_id is not None)
-        rules = filter(None, map(Desired().after(change)[0].rules, self.apps))
-        self.needs = self.apps.union(*(upstream_apps(one).values() for one in rules))
+        alone, _ = Desired().after(change)
+        self.needs = self.apps.union(*(apps_named(alone, key) for key in change))
         self.names = {name: key for key, record in change.items() for name in claims_of(record)}
 
     def over(self, desired: Desired) -> StateChange:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.changes.facts import is_fact, with_facts, with_narrower_facts
-from smartgw.changes.references import upstream_apps
+from smartgw.changes.references import apps_named
 from smartgw.rollouts.core.pieces import FIRST, HEAD, piece_key
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.rollout import (
@@ -21,10 +21,9 @@ from smartgw.rollouts.rollout import (
     under_way,
 )
 from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
-from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangeRefused, NameTaken
 from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
-from smartgw.state.rule_records import PLATFORM, RulesHead, ruled_app, rules_key
+from smartgw.state.rule_records import PLATFORM, ruled_app, rules_key
 from smartgw.tenants.records import Secret
 
 MAX_OF_TENANT: Final = 3
@@ -188,13 +187,10 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
 
 
 def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
-    """Yield the apps without which the records of a change would dangle."""
+    """Yield the apps that the records of a change need, and did not need before."""
     after, _ = desired.after(change)
-    for record in change.values():
-        if isinstance(record, DomainClaim | RulesHead):
-            yield record.app_id
-        if isinstance(record, RulesHead):
-            yield from upstream_apps(after.rules(record.app_id) or b"").values()
+    for key in change:
+        yield from apps_named(after, key) - apps_named(desired, key)
 
 
 def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:

@@ -81,6 +81,18 @@ def test_a_secret_of_new_rules_stays(platform: Platform) -> None:
     rollout.reach("rolled_back", "abort")
 
 
+def test_a_catalogue_keeps_its_deployments(platform: Platform) -> None:
+    """16.11, 16.16: or it would open the next app with that id, whoever registers it."""
+    catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
+    platform.done("PUT", "apps/gpu", {})
+    rollout = Rolling(platform.gateway, "canary", apps={"models": catalogue})
+    assert platform.call("DELETE", "apps/gpu").outcome == (409, "in_rollout")
+    rollout.reach("rolled_back", "abort")
+    rollout = Rolling(platform.gateway, "canary", delete=["apps/gpu"])
+    assert platform.call("PUT", "apps/others", catalogue).outcome == (409, "in_rollout")
+    rollout.reach("rolled_back", "abort")
+
+
 def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -> None:
     """16.9, 16.11, 16.18: those of others neither reach it nor count on it. It answers probes."""
     (edge,) = platform.cluster.start(platform.apart("edge-1", "acme"))
