@@ -177,13 +177,16 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
     before = desired.record(key)
     if key in pinned.change and with_facts(before, record) != record:
         return True
+    if before is None and isinstance(new := pinned.change.get(key), App):
+        # A first record replaces all facts of a new app, also those that its writer cannot see.
+        wider = with_facts(new, record) != with_narrower_facts(new, record)
+        return wider or not isinstance(record, App) or record.tenant != new.tenant
     if record is None and isinstance(before, Secret):
         after, _ = desired.after(pinned.change)
         return any(key in after.secret_keys(app_id).values() for app_id in pinned.apps)
-    needed = before or pinned.change.get(key)
-    if not isinstance(needed, App) or needed.app_id not in pinned.needs:
+    if not isinstance(before, App) or before.app_id not in pinned.needs:
         return False
-    return not isinstance(record, App) or record.tenant != needed.tenant
+    return not isinstance(record, App) or record.tenant != before.tenant
 
 
 def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:

@@ -163,6 +163,8 @@ def test_an_abort_leaves_nothing_of_a_new_closed_app(pair: Pair) -> None:
     assert served(pair, fresh) == [{"404"}, {"401"}]
     asked = f"{fresh}.{BASE_DOMAIN}", "/", "GET", f"Authorization: Bearer {key}"
     assert [one.ask(*asked).status for one in pair] == [404, 200]
+    # Its default callers would be the app's for good.
+    assert reason(call(pair[0], "PUT", f"apps/{fresh}", {"state": "suspended"})) == "in_rollout"
     rollout.reach("rolled_back", "abort")
     assert reason(call(pair[0], "GET", f"apps/{fresh}")) == "unknown_app"
 
