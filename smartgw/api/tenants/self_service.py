@@ -3,6 +3,7 @@
 These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
 """
 
+import json
 from collections.abc import Callable, Iterable
 
 from smartgw.callers.keys import DEFAULT_TENANT
@@ -46,6 +47,7 @@ class SelfService:
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
                 self._check_python(desired, after, record.app_id)
+                _check_urls(desired, after, record.app_id)
         # An app without a record is the default tenant's.
         if names and not by.rights.sees(DEFAULT_TENANT):
             for name in sorted(names.intersection(self._hosted())):
@@ -75,6 +77,21 @@ def _check_suspension(before: object, after: object) -> None:
     ):
         if isinstance(app, App) and app.state is AppState.SUSPENDED:
             raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+
+
+def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
+    """Plain http leads into `host_networks`, past the guards of all other apps."""
+    if new := _plain_urls(after, app_id) - _plain_urls(before, app_id):
+        message = f"only the platform can add {min(new)}; use https, or an app of yours as upstream"
+        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+
+
+def _plain_urls(desired: Desired, app_id: str) -> set[str]:
+    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    urls = [url for one in upstreams.values() for url in one.get("urls") or ()]
+    _, entries = rules_in(desired, app_id)
+    urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
+    return {url for url in urls if not url.startswith("https://")}
 
 
 def _new_names(desired: Desired, app: App) -> set[str]:

@@ -212,6 +212,19 @@ def test_hostnames_and_python_need_the_platform(platform: Platform) -> None:
     assert platform.call("PUT", path, rules, bearer).outcome == (409, "missing_plugin")
 
 
+def test_plain_http_needs_the_platform(platform: Platform) -> None:
+    """15.9, 16.16: it reaches the hosts of other tenants' closed apps directly."""
+    platform.done("PUT", "apps/tunnel", {}, ACME)
+    path, url = "apps/tunnel/rules", "http://127.0.0.1:8000"
+    given = {"upstreams": {"inside": {"urls": ["https://example.com", url]}}}
+    login = {"routes": [{"name": "all", "plugins": [{"forward_auth": {"url": url}}]}]}
+    for rules in (given, login):
+        assert platform.call("PUT", path, rules, ACME).outcome == (403, "not_allowed")
+    platform.done("PUT", path, {"upstreams": {"out": {"urls": ["https://example.com"]}}}, ACME)
+    platform.done("PUT", path, given)
+    platform.done("PUT", path, given | marked("own"), ACME)
+
+
 def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
     """16.16: its apps, routes and plugins, however they are written."""
     assert (
