@@ -198,7 +198,8 @@ class Desired:
         lift: see `generation`.
         rollouts: the id and the number of each piece of a rollout.
         listed: the keys of the few records that writes look for, so that none walks all records.
-            These are secrets, rules that may name one, parts of rules, and gateways apart.
+            These are secrets, rules that may name one, parts of rules, gateways apart, and
+            catalogues.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -625,6 +626,8 @@ class Draft:
 def _is_listed(record: Record | None) -> bool:
     if isinstance(record, RulesHead):
         return bool(record.parts or secrets_in(record.content))
+    if isinstance(record, App):
+        return record.terms is not None and record.terms.catalogue is not None
     return isinstance(record, (Secret, RulesPart, GatewayApart))
 
 

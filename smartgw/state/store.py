@@ -286,7 +286,7 @@ class Store:
             while True:
                 try:
                     found = self._found(key, expect)
-                    names = self._claims(record, found)
+                    alone = self._claims(record, found) or _by_tenant(key)
                     self._check(self._view.current() or self.desired, {key: record})
                 except (Conflict, NameTaken, ChangeRefused):
                     if fresh:
@@ -300,7 +300,7 @@ class Store:
                     # Another gateway may have written something else meanwhile.
                     fresh = await self._look()
                     continue
-                if names and not claiming:
+                if alone and not claiming:
                     await self._claiming.acquire()
                     claiming = True
                     continue  # what was true before we waited need not be now
@@ -309,7 +309,7 @@ class Store:
                 # Where nobody has written since we looked, nobody has claimed one of the names.
                 headers = (
                     jetstream.put_headers(history, of_bucket=self._follower.seen)
-                    if names
+                    if alone
                     else jetstream.put_headers(history, of_key=base)
                 )
                 try:
@@ -338,11 +338,13 @@ class Store:
                 return None
             self._check(self._view.current() or self.desired, {key: None})
             history = _history(key, found)
-            headers = (
-                jetstream.put_headers(jetstream.DELETION, history, of_key=found.revision)
-                if kind_of(key) in _WITH_HISTORY
-                else jetstream.delete_headers(bucket, history, of_key=found.revision)
-            )
+            if _by_tenant(key):
+                seen = self._follower.seen
+                headers = jetstream.put_headers(jetstream.DELETION, history, of_bucket=seen)
+            elif kind_of(key) in _WITH_HISTORY:
+                headers = jetstream.put_headers(jetstream.DELETION, history, of_key=found.revision)
+            else:
+                headers = jetstream.delete_headers(bucket, history, of_key=found.revision)
             try:
                 self._credit(key, await self._send(key, b"", headers, {key: None}, way))
             except JetStreamError as refused:
@@ -391,12 +393,12 @@ class Store:
     def _check_whole(self, desired: Desired, change: StateChange) -> bool:
         """Check a change. Return whether any other write could make it wrong.
 
-        That is so if it adds or deletes a record, or claims a name.
+        That is so if it adds or deletes a record, or claims a name, or if a tenant makes it.
         """
         if len(change) > MAX_CHANGE:
             message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
             raise ChangeRefused("too_many_records", message)
-        alone = False
+        alone = any(map(_by_tenant, change))
         claimed: dict[str, str] = {}
         for key, record in change.items():
             found = self._found(key, None)
@@ -576,6 +578,16 @@ class Store:
                 below = (zone[1:] for zone in self.reserved.zones if name.endswith(zone))
                 base = None if name in self.reserved.hostnames else next(below, None)
                 raise NameTaken(name, None, base=base)
+
+
+def _by_tenant(key: str) -> bool:
+    """Return whether a tenant's token writes an app or rules. That needs the bucket unchanged.
+
+    Else two writes at once could pass a bound, or leave rules for the next app with that id.
+    """
+    by = authorship()
+    bounded = by is not None and not by.rights.sees(None)
+    return bounded and kind_of(key) in (RecordKind.APPS, RecordKind.RULES)
 
 
 def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:

@@ -1,18 +1,21 @@
 """Keeps the token of a tenant from what only the platform decides (contract 16.16).
 
 These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
+The store writes only if nothing has changed since they have passed.
 """
 
 import json
 from collections.abc import Callable, Iterable
 
+from smartgw.api.rights import check_deployments, unknown
 from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.changes.references import apps_named
 from smartgw.changes.refusals import HasFile, missing_plugin
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused, NameTaken, authorship
-from smartgw.state.records import App, app_key
-from smartgw.state.rule_records import RulesHead
+from smartgw.state.records import App, app_key, app_of_key, subject_of
+from smartgw.state.rule_records import RulesHead, rules_key
 from smartgw.state.tenants.entitlements import NotEntitled, check_hostnames, rules_in
 from smartgw.tenants.records import Tenant, tenant_key
 
@@ -33,7 +36,7 @@ class SelfService:
         self._hosted, self._has_file = hosted, has_file
 
     def check(self, desired: Desired, change: StateChange) -> None:
-        """Raise ChangeRefused or NameTaken if the token of a tenant may not make a change."""
+        """Raise ApiError, ChangeRefused or NameTaken if a tenant's token may not make a change."""
         by = authorship()
         if by is None or by.rights.sees(None):
             return
@@ -44,10 +47,14 @@ class SelfService:
             if isinstance(record, App):
                 tenant = _tenant(desired, record.belongs_to)
                 check_hostnames(desired, record, tenant, tenant.hostnames or 0)
+                check_deployments(by.rights, desired, after, record)
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
+                if not by.rights.sees(after.tenant_of(record.app_id)):
+                    raise unknown("app", record.app_id)
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
+        _check_deletions(after, change)
         # An app without a record is the default tenant's.
         if names and not by.rights.sees(DEFAULT_TENANT):
             for name in sorted(names.intersection(self._hosted())):
@@ -77,6 +84,15 @@ def _check_suspension(before: object, after: object) -> None:
     ):
         if isinstance(app, App) and app.state is AppState.SUSPENDED:
             raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+
+
+def _check_deletions(after: Desired, change: StateChange) -> None:
+    """Rules or a catalogue that stay would apply to the next app with that id, whoever's it is."""
+    keys = (key for key, record in change.items() if record is None)
+    if deleted := {*filter(None, map(app_of_key, keys))}:
+        for key in (*map(rules_key, deleted), *filter(app_of_key, after.listed)):
+            for app_id in deleted & apps_named(after, key):
+                raise ChangeRefused("in_use", f"app {app_id} is needed by {subject_of(key)}")
 
 
 def _check_urls(before: Desired, after: Desired, app_id: str) -> None:

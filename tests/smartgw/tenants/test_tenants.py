@@ -4,6 +4,7 @@ import io
 import json
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -169,6 +170,28 @@ def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tup
         platform.call("POST", "changes", change, bearer).outcome,
         platform.call("POST", "changes", {**change, "rollout": "canary"}, bearer).outcome,
     }
+
+
+def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> None:
+    """16.2, 16.16: rules or a catalogue that outlive an app would take the next one with its id."""
+
+    def statuses(*calls: tuple[str, str, object]) -> list[int]:
+        sent = [pool.submit(platform.call, how, path, body, racer) for how, path, body in calls]
+        return [one.result().status for one in sent]
+
+    racer = token(tenants=["racer"])
+    with ThreadPoolExecutor(4) as pool:
+        for app in (f"race-{number}" for number in range(8)):
+            catalogue = {"llm": {}, "catalogue": {"models": {"m": [{"id": "d", "app": app}]}}}
+            for path, body in ((f"apps/{app}/rules", {}), (f"apps/{app}-models", catalogue)):
+                platform.done("PUT", f"apps/{app}", {}, racer)
+                if statuses(("DELETE", f"apps/{app}", None), ("PUT", path, body))[0] == 204:
+                    assert platform.call("GET", path).status == 404
+        # These ids are no labels, so they claim no name.
+        platform.done("PUT", "tenants/few", {"apps": 1})
+        racer = token(tenants=["few"])
+        made = statuses(*(("PUT", f"apps/FEW{number}", {}) for number in range(4)))
+        assert sorted(made) == [201, 403, 403, 403]
 
 
 def test_only_the_platform_ends_a_suspension(platform: Platform) -> None:
