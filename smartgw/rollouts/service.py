@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.load import Settings
+from smartgw.problems.changes import ReportedChange
 from smartgw.problems.events import EventKind, named
 from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.problems.report import GatewayReport
@@ -28,6 +29,7 @@ from smartgw.rollouts.rollout import Rollout, rollout_in, under_way
 from smartgw.rollouts.writes import check_pins, check_required
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.durable import ChangeRefused, StateUnavailable
+from smartgw.state.records import subject_of
 from smartgw.state.store import Store
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.watch import ProblemWatch
@@ -192,7 +194,25 @@ class Rollouts:
             await advance(store, rollout.id, self._tell)
         for rollout, pinned in found:
             if rollout.progress.state.over and await finish(store, rollout, pinned, self._name):
-                self._audit(f"rollout.{rollout.progress.state}", _ending(rollout))
+                self._ended(rollout_in(store.desired, rollout.id) or rollout)
+
+    def _ended(self, rollout: Rollout) -> None:
+        """Tell the audit log. A complete rollout is a change too, whose generation undoes it."""
+        action, settings = f"rollout.{rollout.progress.state}", self._gateway.settings
+        self._audit(action, _ending(rollout))
+        if rollout.stored_as:
+            change = ReportedChange(
+                gateway=settings.gateway,
+                cluster=settings.cluster,
+                time=time.time(),
+                request_id=rollout.request_id[:256],
+                author=rollout.author,
+                action=action,
+                subject=f"{rollout.id}: {named(map(subject_of, rollout.keys))}"[:1000],
+                generation=rollout.stored_as,
+                note=rollout.note,
+            )
+            self._gateway.watch.changes.note(change)
 
     def _tell(self, machine: RolloutMachine, rollout: Rollout) -> None:
         self.hearing.tell(machine, rollout, time.monotonic())
@@ -220,6 +240,7 @@ def _ending(rollout: Rollout) -> dict[str, Any]:
     progress = rollout.progress
     return {
         "rollout": rollout.id,
+        "generation": rollout.stored_as or progress.generation,
         "subject": rollout.author,
         "request_id": rollout.request_id,
         "note": rollout.note,

@@ -69,7 +69,7 @@ def sides(rollout: Rolling, share: int) -> dict[str, str]:
 
 
 def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
-    """16.10, 16.12, 16.14: callers have one side everywhere; the state gets it at the end."""
+    """16.10, 16.12, 16.14, 16.17: callers have one side everywhere; the state gets it last."""
     first, second = pair
     waves = [{"gateways": [name_of(second)], "callers": 20}, *HALF["waves"]]
     rollout = Rolling(first, {"waves": waves}, rules={app: marked("new")})
@@ -83,6 +83,8 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
     generation = rollout.reach("complete", "promote")["generation"]
     assert served(pair, app) == [{"new"}, {"new"}]
     assert rollout.act("abort") == "over"  # Argo Rollouts 1292
+    listed = f"changes?match={rollout.id}"
+    wait_until(lambda: call(first, "GET", listed)["changes"][0]["generation"] == generation)
     assert reason(call(first, "POST", "rollbacks?wait=20", {"generation": generation})) is None
     assert served(pair, app) == [{"old"}, {"old"}]
 
