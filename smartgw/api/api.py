@@ -108,7 +108,6 @@ class Api:
         async def app_deleted(app_id: str) -> None:
             await deletions.check_app(app_id)
             await domains.app_deleted(app_id)
-            await rules.app_deleted(app_id)
 
         control = Control(
             lambda: gateway.durable,

@@ -13,7 +13,7 @@ from smartgw.api.records import Records, etag_of, updated_at
 from smartgw.api.rights import tenant_named
 from smartgw.callers.terms import read_terms, write_terms
 from smartgw.routing.policy import write_sticky
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.durable import DurableState
 from smartgw.state.records import (
     App,
@@ -22,6 +22,7 @@ from smartgw.state.records import (
     enrolment_key,
     register,
 )
+from smartgw.state.rule_records import rules_key, rules_part_key
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
@@ -259,8 +260,8 @@ class Control:
 
     async def _delete_app(self, call: Call) -> Reply:
         app_id = _app_id(call)
-        before_it = partial(self._before_deletion, app_id)
-        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it)
+        before_it, along = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
+        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it, along)
 
     def _app_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
         app = stored.record
@@ -398,6 +399,13 @@ def enrolment_of(cluster: str, host_id: str, wanted: models.EnrolmentWrite) -> E
     key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
     expires = None if wanted.expires is None else models.unix_of(wanted.expires)
     return Enrolment(host_id, key, cluster, apps, expires)
+
+
+def _without_rules(app_id: str, desired: Desired) -> StateChange:
+    """Delete the rules of an app. Deleted before the app, they would leave it without guards."""
+    prefix = rules_part_key(app_id, "")
+    parts = (key for key in desired.listed if key.startswith(prefix))
+    return desired.differing(dict.fromkeys((*parts, rules_key(app_id))))
 
 
 def _app_id(call: Call) -> str:

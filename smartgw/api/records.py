@@ -24,8 +24,15 @@ from smartgw.api.answers import (
 from smartgw.api.audit import Audit
 from smartgw.api.operations import Call, Reply
 from smartgw.api.rights import check_deployments, unknown
-from smartgw.state.desired import Desired, Skipped, Stored
-from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable, note_standing
+from smartgw.state.desired import Desired, Skipped, StateChange, Stored
+from smartgw.state.durable import (
+    ChangePlan,
+    Conflict,
+    DurableState,
+    NameTaken,
+    StateUnavailable,
+    note_standing,
+)
 from smartgw.state.records import MAX_BYTES, App, Record, RecordKind, encode, key_of
 from smartgw.state.tenants.ownership import tenants_of
 
@@ -197,11 +204,13 @@ class Records:
         key: str,
         subject: dict[str, str],
         before_it: Callable[[], Awaitable[None]] | None = None,
+        along: ChangePlan = lambda _: {},
     ) -> Reply:
         """Delete a record, even an unreadable one, unless a newer version of the gateway
         wrote it.
 
-        `before_it` deletes what belongs to the record, once nothing speaks against all of that.
+        `before_it` ends what belongs to the record, once nothing speaks against all of that.
+        `along` returns the records that go with it in one change.
         """
         match = tags_of(call, "If-Match")
         fresh = False
@@ -221,7 +230,7 @@ class Records:
             if before_it is not None:
                 await before_it()
             try:
-                gone = await durable.delete(key, found.revision)
+                gone = await _delete(durable, key, found.revision, along)
             except Conflict as conflict:
                 await self._again(match, durable, key, conflict, attempt)
                 continue
@@ -338,6 +347,21 @@ class Records:
 
     def _age(self, durable: DurableState) -> dict[str, str]:
         return {"Age": str(int(durable.age or 0))}
+
+
+async def _delete(durable: DurableState, key: str, expect: int, along: ChangePlan) -> Stored | None:
+    """As `DurableState.delete`. Only with records `along` does it need a bucket with batches."""
+
+    def plan(desired: Desired) -> StateChange:
+        found = desired.records.get(key)
+        if found is None or found.revision != expect:
+            raise Conflict(0 if found is None else found.revision)
+        return {**along(desired), key: None}
+
+    await durable.look()
+    if along(durable.desired):
+        return (await durable.commit(plan)).before.stored(key)
+    return await durable.delete(key, expect)
 
 
 def sees(call: Call, desired: Desired, record: Record) -> bool:

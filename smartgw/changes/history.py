@@ -16,12 +16,11 @@ from smartgw.state.records import (
     RecordKind,
     Unreadable,
     app_key,
-    app_of_key,
     decode,
     kind_of,
     subject_of,
 )
-from smartgw.state.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
+from smartgw.state.rule_records import RulesHead, RulesPart, rules_part_key
 
 _REVERSIBLE: Final = frozenset((RecordKind.APPS, RecordKind.RULES, RecordKind.ENROLMENTS))
 _AT_ONCE: Final = 16
@@ -51,9 +50,7 @@ async def past_change(durable: DurableState, generation: int) -> list[PastRecord
     last = await durable.past(revision) if revision > 0 else None
     if last is None or not last.last or last.place > MAX_CHANGE:
         return None
-    revisions = [*range(revision - last.place + 1, revision + 1)]
-    if last.place == 1:
-        revisions += await _deleted_along(durable, last)
+    revisions = range(revision - last.place + 1, revision + 1)
     found: list[PastRecord | None] = []
     for at in range(0, len(revisions), _AT_ONCE):
         some = revisions[at : at + _AT_ONCE]
@@ -75,20 +72,6 @@ async def past_app(durable: DurableState, app_id: str, generation: int) -> App |
         return None
     record = _record(_kept(await durable.past(later.replaces)))
     return record if isinstance(record, App) else None
-
-
-async def _deleted_along(durable: DurableState, write: PastWrite) -> list[int]:
-    """Return the revision at which the DELETE of an app removed its rules, just before the app.
-
-    The app must not come back without its guards.
-    """
-    app_id, at = app_of_key(write.key), max(1, write.revision - _MOST_ASKED)
-    if app_id is None or write.value is not None or write.by is None:
-        return []
-    last = None
-    while (found := await durable.past(at, rules_key(app_id))) and found.revision < write.revision:
-        last, at = found, found.revision + 1
-    return [last.revision] if last and last.value is None and last.by == write.by else []
 
 
 async def _past_record(durable: DurableState, revision: int) -> PastRecord | None:

@@ -50,7 +50,7 @@ class Deletions:
         pointing = self._references.to(desired, (app_id,)).get(app_id, ())
         if others := [key for key in pointing if not key.endswith(own)]:
             _refuse({app_id: others})
-        # Its rules go first. They must stay if the app does.
+        # Its domains end first. They must stay if the app does.
         for check in durable.checks:
             check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
 

@@ -224,20 +224,6 @@ class RulesApi:
             (PUT_PLUGINS, self._put_plugins),
         )
 
-    async def app_deleted(self, app_id: str) -> None:
-        """Delete the rules of an app before the app, so that a later app with the same id has
-        none.
-        """
-        durable = self._durable()
-        if durable is None or durable.desired.rules(app_id) is None:
-            return
-        before = _parts(durable.desired, app_id)
-        try:
-            await durable.delete(rules_key(app_id))
-            await _sweep(durable, app_id, before)
-        except (Conflict, StateUnavailable) as error:
-            raise not_stored(StateUnavailable(str(error))) from None
-
     async def _read(self, call: Call) -> Reply:
         app_id = _app_id(call)
         reply = self._records.read(call, rules_key(app_id), f"of {app_id or 'the platform'}")

@@ -98,6 +98,14 @@ def test_nothing_cascades(both: list[Gateway]) -> None:
     assert apply(both[1], 409, delete=["apps/front"])["reason"] == "would_open"
 
 
+def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
+    """16.2: after a DELETE, no generation has the app without its guards."""
+    apply(both[0], apps={"guarded": {}}, rules={"guarded": saying("no")})
+    deleted = call(both[1], "DELETE", "/api/v3/apps/guarded?wait=60")
+    roll_back(both[0], {"generation": deleted["generation"] - 1}, 404)
+    call(both[0], "GET", "/api/v3/apps/guarded/rules", status=404)
+
+
 def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
     """16.4: after a plain write with `wait`, no process serves the old (Traefik 9670)."""
     apply(both[0], apps={"acked": {}}, rules={"acked": saying(0)})
