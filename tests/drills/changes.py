@@ -17,10 +17,12 @@ import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
 import nats
+from nats.js.errors import KeyNotFoundError
 
 from smartgw.state import jetstream
 from tests.changed import apply, call, reported, said, saying, sharing
@@ -164,10 +166,13 @@ async def version_of_bucket(url: str) -> str:
     """The version of 16.5, with nothing of the gateway's code."""
     client = await nats.connect(url)
     bucket = await client.jetstream().key_value("smartgw")
+    # Not `keys()`: at several servers it finds none if their messages come a moment late.
+    stream = await client.jetstream().stream_info("KV_smartgw", subjects_filter=">")
     lines: dict[str, str] = defaultdict(str)
-    for key in sorted(await bucket.keys()):
-        value = (await bucket.get(key)).value or b""
-        lines[key.partition(".")[0]] += f"{key} {hashlib.sha256(value).hexdigest()}\n"
+    for key in sorted(name.removeprefix("$KV.smartgw.") for name in stream.state.subjects or ()):
+        with suppress(KeyNotFoundError):
+            value = (await bucket.get(key)).value or b""
+            lines[key.partition(".")[0]] += f"{key} {hashlib.sha256(value).hexdigest()}\n"
     await client.close()
     sums = (
         f"{name} {hashlib.sha256(lines[name].encode()).hexdigest()}\n" for name in sorted(lines)
@@ -206,6 +211,9 @@ def main() -> int:
             sharing(Path(folder), *settings, nats=bus.all[0]) as gateways,
         ):
             figure, good = drills[args.drill](gateways, bus, args.share)
+            for gateway in gateways:
+                if error := "".join(gateway.log().partition("Traceback")[1:]):
+                    figure, good = f"{error[:3000]}\n{figure}; an error is in a log", False
     finally:
         bus.stop()
     print(figure)
