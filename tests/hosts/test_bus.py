@@ -18,6 +18,7 @@ from typing import ClassVar
 import nats
 import nkeys
 import pytest
+import uvloop
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -257,6 +258,22 @@ async def test_a_refused_publish_is_told_and_the_connection_stays(
         assert bus.counters["errors"] == 3
         assert bus.counters["generations"] == 1
     assert len(lines(caplog, "permissions violation for publish")) == 1
+
+
+def test_a_publish_on_a_broken_connection_raises_nothing() -> None:
+    """16.19: uvloop closes the socket before the read loop ends, and then refuses writes."""
+
+    async def publish_on() -> None:
+        async with Nats() as server, running(server.url) as (bus, _):
+            server.freeze()
+            assert bus.publish("t.a", b"unread, so the connection is reset")
+            await asyncio.sleep(0.01)
+            server.kill()
+            while bus.publish("t.a", b"x"):  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            assert not bus.connected
+
+    uvloop.run(publish_on())
 
 
 async def test_publishes_while_offline_are_never_replayed() -> None:

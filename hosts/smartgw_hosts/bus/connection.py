@@ -187,7 +187,10 @@ class BusConnection(Client):
 
     @property
     def alive(self) -> bool:
-        return self.is_connected and not self.reading.done() and not self.subscription_refused
+        if not self.is_connected or self.reading.done() or self.subscription_refused:
+            return False
+        # The socket closes before the read loop ends, and uvloop raises at a write then.
+        return not self._writer().is_closing()
 
     async def _process_pong(self) -> None:
         # A PONG may come after whoever waited for it gave up.
