@@ -48,7 +48,7 @@ def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
     # Others may see arguments, but not the environment.
     token = {TOKEN_VARIABLE: args.token} if args.token else {}
     done = subprocess.run(
-        [sys.executable, "-m", "smartgw", *words, *where],
+        [sys.executable, "-Pm", "smartgw", *words, *where],
         env=os.environ | token,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

@@ -184,11 +184,11 @@ class ClusterLayout:
 
     def gateway_command(self) -> list[str]:
         config = str(self.file("gateway.toml"))
-        return [sys.executable, "-m", "smartgw", "serve", "--config", config]
+        return [sys.executable, "-Pm", "smartgw", "serve", "--config", config]
 
     def host_command(self, host_id: str, clusters: Sequence["ClusterLayout"]) -> list[str]:
         return [
-            *(sys.executable, "-m", "smartgw.demo.app"),
+            *(sys.executable, "-Pm", "smartgw.demo.app"),
             *("--cluster", self.cluster_id, "--host-id", host_id),
             *("--key", str(self.seed(host_id)), "--state", str(self.folder)),
             *("--heartbeat", str(HEARTBEAT)),
@@ -201,7 +201,7 @@ class ClusterLayout:
 
     def laptop_command(self) -> list[str]:
         return [
-            *(sys.executable, "-m", "smartgw.demo.app"),
+            *(sys.executable, "-Pm", "smartgw.demo.app"),
             *("--cluster", self.cluster_id, "--host-id", LAPTOP, "--app", LAPTOP_APP),
             *("--key", str(self.seed(LAPTOP)), "--state", str(self.folder)),
             *("--tunnel", f"http://{self.http}"),

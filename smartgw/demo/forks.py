@@ -28,7 +28,7 @@ def start(
 
     Args:
         errors: its standard error, by default `output`.
-        imported: the command is `python -m MODULE ...`. This process has imported most of its
+        imported: the command is `python -Pm MODULE ...`. This process has imported most of its
             modules, and has no threads.
     """
     parent = os.getpid()

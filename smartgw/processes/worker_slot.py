@@ -351,7 +351,7 @@ class WorkerSlot:
         try:
             with theirs:
                 self._process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-m", "smartgw", "worker"),
+                    *(sys.executable, "-Pm", "smartgw", "worker"),
                     *("--channel", str(theirs.fileno()), "--parent", str(os.getpid())),
                     *(word for option, fd in fds for word in (option, str(fd))),
                     *(("--json",) if self._setup.as_json else ()),

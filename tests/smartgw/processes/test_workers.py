@@ -7,6 +7,7 @@ import re
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -56,6 +57,17 @@ def test_two_workers_serve(several: Cluster, pair: Gateway) -> None:
     for client in clients:
         client.close()
     wait_until(lambda: metric(pair, "smartgw_connections") == 0)
+
+
+def test_workers_import_nothing_from_the_working_folder(
+    several: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """17.33: it may have a clone of another version, or an app's modules."""
+    (tmp_path / "smartgw.py").write_text("raise SystemExit(1)")
+    gateway = Gateway(several, TWO)
+    monkeypatch.chdir(tmp_path)
+    with gateway:
+        assert len(serving(gateway)) == 2
 
 
 def test_a_full_worker_leaves_newcomers_to_the_other(several: Cluster) -> None:
