@@ -233,19 +233,21 @@ def _override(
 
 def _from_variable(key: Key, text: str) -> object:
     """Return the value of a variable. Lists are JSON or separated by commas."""
-    field = _FIELDS[key]
-    if field.annotation in (int, float):
-        try:
-            return float(text) if field.annotation is float else int(text)
-        except ValueError:
-            return text
-    if str(field.annotation).startswith("tuple"):
+    kind = _FIELDS[key].annotation
+    if str(kind).startswith("tuple"):
         if text.lstrip().startswith("["):
             try:
                 return json.loads(text)
             except (ValueError, RecursionError):
                 return text
         return [part.strip() for part in text.split(",") if part.strip()]
+    while inner := get_args(kind):  # of what is optional, or one of some values
+        kind = inner[0]
+    if kind in (int, float) or isinstance(kind, int):
+        try:
+            return float(text) if kind is float else int(text)
+        except ValueError:
+            return text
     return text
 
 

@@ -89,6 +89,14 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
     assert (found.deadlines.head, found.limits.fields) == (2.5, 7)
 
 
+def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
+    """11.5: also one that is off by default, or one of a few. The chart has no other way."""
+    file = tmp_path / "smartgw.toml"
+    file.write_text(toml(GOOD))
+    found = load(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
+    assert (found.limits.memory_mib, found.state.replicas) == (900, 3)
+
+
 def test_settings_are_frozen(tmp_path: Path) -> None:
     """11.5: nothing changes a setting after it was judged."""
     found = Settings.model_validate(GOOD)
