@@ -2,7 +2,7 @@
 
 `python -m tests.chart [COMMIT]` renders it for 1 and 3 replicas, and gives it misspelt values. A
 release can be upgraded from each of them to the others and back, also from the chart of COMMIT.
-Needs the packages helm-python-sdk and kubernetes-validate; without them it says so and ends with 0.
+Needs `helm` and the Python package kubernetes-validate; without them it says so and ends with 0.
 
 `schema` makes the schema of its values from the gateway's settings; tests/docs_made.py writes it.
 """
@@ -10,10 +10,11 @@ Needs the packages helm-python-sdk and kubernetes-validate; without them it says
 import importlib.util
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +26,12 @@ from tests.tls import write_certificate
 
 FOLDER: Final = Path(__file__).parents[1] / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
-OF_THE_CHART: Final = {"gateway": (), "listen": ("http", "https", "internal"), "state": ("dir",)}
+OF_THE_CHART: Final = {
+    "gateway": (),
+    "listen": ("http", "https", "internal"),
+    "certs": ("redirect_port",),
+    "state": ("dir",),
+}
 """Settings that the chart makes itself; of a section those that are named."""
 SETTINGS: Final[dict[str, Any]] = {
     "cluster": "eu-1",
@@ -34,6 +40,9 @@ SETTINGS: Final[dict[str, Any]] = {
     "bus": {"servers": ["nats://nats:4222"]},
     "rates": {"requests": 1_000_000},
     "processes": {"drain": 60},
+    "limits": {"memory_mib": 900},
+    "state": {"replicas": 3},
+    "identity": {"seed_file": None},
     "trust": {"file": "/files/enrolment.toml"},
 }
 CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
@@ -41,18 +50,25 @@ ALL: Final[dict[str, Any]] = {
     **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
     "settings": SETTINGS | {"certs": {"files": [CERTIFICATE]}},
 }
+USUAL: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
 MISSPELT: Final[tuple[dict[str, Any], ...]] = (
     {"replica": 2, "settings": SETTINGS},
     {"settings": SETTINGS | {"clutser": "eu-1"}},
     {"settings": SETTINGS | {"rates": {"request": 600}}},
     {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
+    {"settings": SETTINGS | {"processes": {"workers": 0}}},
     {"settings": {}},
 )
 FIXED: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Parts of a StatefulSet that Kubernetes never changes: with another one, upgrade and rollback
 fail."""
 _WORDS: Final = ("title", "description", "examples", "default")
-_QUANTITY: Final = {"type": "string", "pattern": r"^([0-9]+(\.[0-9]+)?(m|[KMGT]i?)?)?$"}
+_BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
+"""After a validator, pydantic leaves these in its own words, which Helm would ignore."""
+_QUANTITY: Final = {
+    "type": ["string", "number"],
+    "pattern": r"^([0-9]+(\.[0-9]+)?([mk]|Ki|[MGT]i?)?)?$",
+}
 
 
 def schema() -> str:
@@ -74,6 +90,7 @@ def schema() -> str:
         "files": {"type": "string"},
         "https": {"type": "boolean"},
         "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
+        "global": {"type": "object"},  # Helm adds it where another chart includes this one
         "disk": _QUANTITY,
         "resources": _closed(
             {
@@ -101,7 +118,7 @@ def _bare(part: Any, *, names: bool = False) -> Any:
     if not isinstance(part, dict):
         return part
     return {
-        key: _bare(value, names=not names and key in ("properties", "$defs"))
+        _BOUNDS.get(key, key): _bare(value, names=not names and key in ("properties", "$defs"))
         for key, value in part.items()
         if names or key not in _WORDS
     }
@@ -110,11 +127,17 @@ def _bare(part: Any, *, names: bool = False) -> Any:
 # ---- rendered ----
 
 
-def rendered(chart: Any, replicas: int, more: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the objects that a release has."""
-    values = {"replicas": replicas, "settings": SETTINGS, **more}
-    for text in chart.render(values, name="eu-1", namespace="gateways").values():
-        yield from filter(None, yaml.safe_load_all(text))
+def template(chart: Path, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+    """Run `helm template`."""
+    argv = ("helm", "template", "eu-1", chart, "--values", "-")
+    return subprocess.run(argv, input=json.dumps(values), capture_output=True, text=True)
+
+
+def rendered(chart: Path, replicas: int, more: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the objects that a release has."""
+    done = template(chart, {"replicas": replicas, "settings": SETTINGS, **more})
+    assert not done.returncode, done.stderr
+    return [*filter(None, yaml.safe_load_all(done.stdout))]
 
 
 def configuration(gateways: dict[str, Any]) -> Settings:
@@ -129,7 +152,7 @@ def configuration(gateways: dict[str, Any]) -> Settings:
         return load(None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()})
 
 
-def fixed(chart: Any) -> set[str]:
+def fixed(chart: Path) -> set[str]:
     """Return the fixed parts for each way to render a chart, but for another disk."""
     return {
         json.dumps([one["spec"].get(part) for part in FIXED])
@@ -142,8 +165,6 @@ def fixed(chart: Any) -> set[str]:
 
 def fixed_before(commit: str) -> set[str]:
     """Return the fixed parts of the chart as it was."""
-    import helm_python
-
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.run(
             ["git", "archive", commit, FOLDER.name],
@@ -152,45 +173,36 @@ def fixed_before(commit: str) -> set[str]:
             capture_output=True,
         )
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        with helm_python.Chart.load(f"{folder}/{FOLDER.name}") as chart:
-            return fixed(chart)
+        return fixed(Path(folder, FOLDER.name))
 
 
 def main(argv: Sequence[str]) -> int:
     """Render and check the chart; 0 if all is valid and each misspelt value is refused."""
-    if missing := [
-        name
-        for name in ("helm_python", "kubernetes_validate")
-        if not importlib.util.find_spec(name)
-    ]:
-        print(f"skipped: {missing}; pip install helm-python-sdk kubernetes-validate")
+    if not shutil.which("helm") or not importlib.util.find_spec("kubernetes_validate"):
+        print("skipped: needs helm on the PATH, and the Python package kubernetes-validate")
         return 0
-    import helm_python
     import kubernetes_validate
 
-    count = refused = 0
-    with helm_python.Chart.load(str(FOLDER)) as chart:
-        parts = fixed(chart).union(*map(fixed_before, argv))
-        for replicas in (1, 3):
-            for more in ({}, ALL):
-                objects = [*rendered(chart, replicas, more)]
-                for one in objects:
-                    version = kubernetes_validate.latest_version()
-                    kubernetes_validate.validate(one, version, strict=True)
-                count += len(objects)
-                kinds = {one["kind"]: one for one in objects}
-                # With one replica it would keep a node from being drained (helm/charts 7127).
-                assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
-                settings = configuration(kinds["StatefulSet"])
-                assert settings.rates.requests == SETTINGS["rates"]["requests"]
-                pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
-                ending = settings.processes.unready_wait + settings.processes.drain
-                assert pod["terminationGracePeriodSeconds"] > ending
-        for values in MISSPELT:
-            try:
-                chart.render(values, name="eu-1", namespace="gateways")
-            except helm_python.HelmError:
-                refused += 1
+    count = 0
+    parts = fixed(FOLDER).union(*map(fixed_before, argv))
+    for replicas in (1, 3):
+        for more in (USUAL, ALL):
+            objects = rendered(FOLDER, replicas, more)
+            for one in objects:
+                kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
+            count += len(objects)
+            kinds = {one["kind"]: one for one in objects}
+            # With one replica it would keep a node from being drained (helm/charts 7127).
+            assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
+            settings = configuration(kinds["StatefulSet"])
+            assert settings.rates.requests == SETTINGS["rates"]["requests"]
+            assert settings.certs.redirect_port == (443 if more is ALL else None)
+            pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
+            ending = settings.processes.unready_wait + settings.processes.drain
+            assert pod["terminationGracePeriodSeconds"] > ending
+            assert pod["enableServiceLinks"] is False
+            assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELT)
     print(
         f"{count} objects are valid, {refused} of {len(MISSPELT)} misspelt values refused; "
         f"upgrade and rollback {'work' if len(parts) == 1 else f'fail: {parts}'}"

@@ -674,7 +674,7 @@ CHECKS = (
     Check(
         "chart",
         "The Helm chart for 1 and 3 replicas is valid, so is the configuration in it, and misspelt "
-        "values are refused. Needs helm-python-sdk and kubernetes-validate.",
+        "values are refused. Needs helm and kubernetes-validate.",
         ("python", "-m", "tests.chart"),
     ),
     Check(

@@ -8,7 +8,7 @@
 image: localhost/smartgw:0.1.0
 replicas: 2
 
-# As in docs/configuration.md. The chart sets `gateway`, `state.dir` and the ports.
+# As in docs/configuration.md. The chart sets `gateway`, `state.dir`, `certs.redirect_port` and ports.
 # cluster, base_domains and host_networks are required:
 #   settings:
 #     cluster: eu-1

@@ -20,6 +20,8 @@ spec:
       labels: *labels
     spec:
       automountServiceAccountToken: false
+      # A Service named smartgw would add SMARTGW_PORT, and the gateway refuses unknown variables.
+      enableServiceLinks: false
       # More than processes.unready_wait and processes.drain together.
       terminationGracePeriodSeconds: {{ add $unready $drain 15 }}
       securityContext:
@@ -27,6 +29,8 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        # Else each start would open the key on the disk to the group, and the gateway refuses that.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       {{- if gt (int .Values.replicas) 1 }}
       topologySpreadConstraints:
@@ -48,6 +52,7 @@ spec:
               os.umask(0o077)
               for key in glob.glob("/secret/*"):
                   shutil.copyfile(key, "/keys/" + os.path.basename(key))
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -66,6 +71,7 @@ spec:
             - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:8080" }
             {{- if .Values.https }}
             - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:8443" }
+            - { name: SMARTGW_CERTS__REDIRECT_PORT, value: "443" }
             {{- end }}
             # For probes and scrapes. All but those need a token.
             - { name: SMARTGW_LISTEN__INTERNAL, value: "0.0.0.0:9080" }
@@ -73,8 +79,10 @@ spec:
             {{- range $name, $value := .Values.settings }}
             {{- if kindIs "map" $value }}
             {{- range $key, $inner := $value }}
+            {{- if not (kindIs "invalid" $inner) }}
             - name: SMARTGW_{{ upper $name }}__{{ upper $key }}
               value: {{ kindIs "string" $inner | ternary $inner (toJson $inner) | quote }}
+            {{- end }}
             {{- end }}
             {{- else }}
             - name: SMARTGW_{{ upper $name }}
