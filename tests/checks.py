@@ -57,7 +57,8 @@ def run(check: Check, *, quiet: bool) -> dict[str, object]:
                 print(line, end="", flush=True)
     return {
         "name": check.name,
-        "passed": process.returncode == 0,
+        # A drill that lacks a tool has shown nothing.
+        "passed": process.returncode == 0 and not figure.startswith("skipped:"),
         "figure": figure,
         "seconds": round(time.monotonic() - started, 1),
     }

@@ -54,6 +54,13 @@ def test_runs_and_counts(
     assert (result["passed"], result["figure"]) == (False, "6 of 7")
 
 
+def test_a_skipped_drill_has_not_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """12.8: a release must not rest on a check that lacked its tools."""
+    check = Check("idle", "Idle.", ("python", "-c", "print('skipped: needs buildah')"))
+    monkeypatch.setattr(prove, "CHECKS", (check,))
+    assert prove.main(["idle"]) == 1
+
+
 def test_an_unknown_name_is_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: exit code 2, and the names that there are."""
     with pytest.raises(SystemExit) as ended:
