@@ -18,8 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.gateway import Cluster, Config, Gateway, wait_until
+from tests.jetstream_api import restored_from_backup
 from tests.programs import run
 from tests.servers import PATIENCE, Server, alive, die_with
+from tests.stores import BUCKET
 
 QUICK: Config = {"processes": {"unready_wait": 0, "drain": 2.0}}
 """A gateway that ends soon, for there is no load balancer in front of it."""
@@ -92,6 +94,19 @@ def drain(gateway: Gateway, *words: str) -> tuple[int, str]:
     """`smartgw drain` for this gateway: exit code and what it said."""
     code, output, errors = run("drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *words)
     return code, output + errors
+
+
+def restore(gateways: Sequence[Gateway], app: str) -> None:
+    """Change the app at this path of the API, and wait until a restored backup has undone that."""
+
+    def limits() -> set[int]:
+        return {json.loads(gateway.internal(app)[1])["limit"] for gateway in gateways}
+
+    before = limits()
+    with restored_from_backup(gateways[0].cluster.nats, BUCKET):
+        gateways[0].internal(app, "PUT", {"limit": max(before) + 1})
+        wait_until(lambda: limits() == {max(before) + 1})
+    wait_until(lambda: limits() == before, what="the state of the backup")
 
 
 class Activated(Gateway):

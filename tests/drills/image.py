@@ -24,7 +24,7 @@ from typing import Any
 from infra.release import artefacts
 from smartgw.installation import record
 from tests.gateway import Cluster, Gateway
-from tests.generations import QUICK, end
+from tests.generations import QUICK, end, restore
 from tests.servers import Nats
 from tests.stores import BUCKET
 from tests.tls import TlsDownstream, serving_https
@@ -209,7 +209,7 @@ class Visits:
 
 
 def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, Any]]) -> int:
-    """Replace the image of two gateways one after the other, and go back; 0 if nobody notices."""
+    """Replace the image of two gateways one after the other, go back, and restore the state."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
     try:
         ready: list[Gateway] = [Contained(cluster, *before) for _ in range(2)]
@@ -227,12 +227,13 @@ def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, A
                 gateway.start()
                 ready.append(gateway)
                 kept.append(json.loads(gateway.internal(app)[1]).get("limit") == 600_000)
+        restore(ready, app)
         visits.stop()
     finally:
         cluster.stop()
         cluster.nats.stop()
     failed = visits.statuses.total() - visits.statuses[200]
-    print(f"upgrade and rollback: {failed} of {visits.statuses.total()} requests failed")
+    print(f"upgrade, rollback, restore: {failed} of {visits.statuses.total()} requests failed")
     return int(failed > 0 or not all(kept))
 
 

@@ -2,6 +2,7 @@
 
 `python -m tests.drills.units`. systemd need not run: the drill puts the unit's filter in force as
 systemd does, with libseccomp, and starts a gateway with two workers and a sidecar below it.
+Two more generations take over, as in an upgrade and a rollback. Then the state is restored.
 """
 
 import ctypes
@@ -11,10 +12,13 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
-from tests.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
-from tests.generations import end
+from tests.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
+from tests.generations import Successor, end, exit_code, restore
+from tests.servers import Nats
+from tests.stores import BUCKET
 from tests.upstreams import Upstream, serve
 
 UNITS = Path(__file__).parents[2] / "infra/systemd"
@@ -71,6 +75,10 @@ class UnitGateway(Gateway):
         return below("smartgw@.service", super().command())
 
 
+class UnitSuccessor(UnitGateway, Successor):
+    """The next generation, in a unit of its own."""
+
+
 class UnitSidecar(Sidecar):
     """A sidecar that may do what smartgw-host@.service allows."""
 
@@ -79,24 +87,36 @@ class UnitSidecar(Sidecar):
 
 
 def main() -> int:
-    """Serve requests below both filters; 0 if all were answered and both ended in order."""
-    cluster, upstream = Cluster(enrolled=1), Upstream(serve)
-    try:
-        (gateway,) = cluster.start(
-            UnitGateway(cluster, {"processes": {"workers": 2, "unready_wait": 0}})
-        )
+    """Serve requests below both filters; 0 if all were answered and all ended in order."""
+    with ExitStack() as stack:
+        nats = stack.enter_context(Nats(jetstream=True))
+        cluster, upstream = Cluster(nats=nats, enrolled=1), Upstream(serve)
+        stack.callback(upstream.close)
+        stack.callback(cluster.stop)
+        handover = str(nats.folder / "handover.sock")
+        settings: Config = {
+            "processes": {"workers": 2, "unready_wait": 0, "handover": handover},
+            "state": {"bucket": BUCKET, "dir": str(nats.folder / "state")},
+        }
+        gateways = [*cluster.start(UnitGateway(cluster, settings))]
         port = int(upstream.address.rpartition(":")[2])
         app = cluster.new_app()
-        with UnitSidecar(cluster, cluster.new_host_id(), [app], port, raw=False) as sidecar:
-            answers = [gateway.ask(f"{app}.{BASE_DOMAIN}").status for _ in range(REQUESTS)]
-            codes = [end(sidecar), end(gateway)]
-        logs = gateway.log() + sidecar.log()
-    finally:
-        cluster.stop()
-        upstream.close()
-    refused = logs.count("not permitted")
+        sidecar = UnitSidecar(cluster, cluster.new_host_id(), [app], port, raw=False)
+        stack.enter_context(sidecar)
+        gateways[0].internal(f"/api/v3/apps/{app}", "PUT", {"limit": 600_000})
+        for _ in range(2):
+            gateways.append(stack.enter_context(UnitSuccessor(gateways[-1])))
+            assert exit_code(gateways[-2]) == 0
+        last = gateways[-1]
+        restore([last], f"/api/v3/apps/{app}")
+        answers = [last.ask(f"{app}.{BASE_DOMAIN}").status for _ in range(REQUESTS)]
+        codes = [end(sidecar), end(last)]
+        refused = sum(server.log().count("not permitted") for server in (*gateways, sidecar))
     good = answers.count(200)
-    print(f"{good} of {REQUESTS} answered, {refused} calls refused, exit codes {codes}")
+    print(
+        f"after upgrade, rollback and restore {good} of {REQUESTS} answered, "
+        f"{refused} calls refused, exit codes {codes}"
+    )
     return int(good < REQUESTS or refused > 0 or codes != [0, 0])
 
 
