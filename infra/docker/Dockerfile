@@ -51,6 +51,6 @@ EXPOSE 8080 9080
 # docker stop --time 45
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s CMD \
-  ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9080/healthz', timeout=2)"]
+  ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:9080/healthz', timeout=2)"]
 ENTRYPOINT ["smartgw"]
 CMD ["serve", "--config", "/etc/smartgw/smartgw.toml"]

@@ -136,7 +136,10 @@ class Contained(Gateway):
         """Whether the image's own HEALTHCHECK says so."""
         _, *check = self._image["Healthcheck"]["Test"]
         check = [word.replace(":9080/", f":{self.internal_port}/") for word in check]
-        return not subprocess.run([*self._inside, *check], stderr=subprocess.DEVNULL).returncode
+        *inside, variables = self._inside
+        # Docker passes its client's proxy to every container.
+        argv = [*inside, f"{variables} http_proxy=http://127.0.0.1:1", *check]
+        return not subprocess.run(argv, stderr=subprocess.DEVNULL).returncode
 
 
 def main(argv: Sequence[str]) -> int:
@@ -181,6 +184,8 @@ def judged(root: Path, image: dict[str, Any]) -> int:
     tools = [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
     count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
+    # A new volume takes the owner of its folder.
+    assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
     authorities = int(artefacts.call(*python, "-c", count))
     print(
         f"{mib:.0f} MiB, user {image['User']}, {authorities} trusted authorities; "
