@@ -58,7 +58,7 @@ RUN = (REPO / "run").read_text()
 FILES = {"identity.seed"}
 # Programs of the system that pages may show.
 SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
-SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head"}
+SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
 
 
 def read(page: str) -> str:
@@ -220,7 +220,7 @@ def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
     program, *argv = words
     if program == "sudo":
         program, *argv = argv
-        assert program in ("cp", "systemctl")
+        assert program in ("cp", "ln", "systemctl", "useradd")
         if program == "cp":
             assert (REPO / argv[0]).exists()
     elif program == "./run":
