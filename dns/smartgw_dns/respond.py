@@ -246,9 +246,9 @@ class Responder:
         if query.qtype == ANY and not verified:
             # Whoever forges an address gets no more sent there than was sent here.
             most = len(packet)
-        if query.signature is not None and self.signed is not None:
+        if query.signature is not None:
             room = most if verdict is _ANSWER else 0
-            signed = self.signed.respond(packet, query, address, room, tcp=False)
+            signed = self._verify(packet, query, address, room, tcp=False)
             if isinstance(signed, bytes):
                 return signed
         if verdict is not _ANSWER or written is None:
@@ -275,8 +275,8 @@ class Responder:
             query = self._read(packet)
         if query is None:
             return None
-        if query.signature is not None and self.signed is not None and begin is not None:
-            signed = self.signed.respond(packet, query, address, MOST_BYTES, tcp=True)
+        if query.signature is not None and begin is not None:
+            signed = self._verify(packet, query, address, MOST_BYTES, tcp=True)
             if isinstance(signed, bytes):
                 return signed
             if signed is not None:
@@ -354,6 +354,18 @@ class Responder:
         query = other(packet)
         self._spent += self._wall() - began
         return query
+
+    def _verify(
+        self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
+    ) -> bytes | Transfer | None:
+        """Answer a signed query. A refused one uses up time, since anybody can name a key."""
+        if self.signed is None:
+            return None
+        began = self._wall()
+        found = self.signed.respond(packet, query, address, most, tcp=tcp)
+        if isinstance(found, bytes) and found[3] & 0xF:
+            self._spent += self._wall() - began
+        return found
 
     def _is_ours(self, cookie: bytes, address: str) -> bool:
         return len(cookie) > CLIENT_BYTES and is_ours(

@@ -6,6 +6,7 @@ import itertools
 import time
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
+from typing import Any
 
 import dns.asyncquery
 import dns.message
@@ -25,6 +26,8 @@ from smartgw_dns.server import Server, bind
 from smartgw_dns.transfers import contents, notifier
 from smartgw_dns.transfers.primary import AT_ONCE, Primary
 from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.transfers.tsig import TsigExchange
+from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, EditRefused, edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import Zone
@@ -137,6 +140,35 @@ def test_a_flood_leaves_time_for_secondaries() -> None:
     assert not responder.udp(packet, "::1")
     assert responder.udp(packet, "::2")
     assert primary.refusals == {known: "BADSIG"}
+
+
+@pytest.mark.parametrize("secret", [OURS.secret, b"wrong"])
+def test_forged_signatures_use_up_the_time_for_unusual_packets(
+    secret: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """8.7: a check takes ten times as long as to read the packet. Valid ones keep nobody out."""
+    now = [0.0]
+
+    def slowly(*args: Any) -> TsigExchange:
+        now[0] += 0.11
+        return TsigExchange(*args)
+
+    monkeypatch.setattr("smartgw_dns.transfers.primary.TsigExchange", slowly)
+    responder = Responder(bytes(32), 0, lambda: now[0])
+    responder.catalog = Catalog.of([zone("")])
+    responder.signed = Primary(responder, [OURS], time.time)
+    packet = request(replace(OURS, secret=secret).key, 0).to_wire()
+    assert responder.udp(packet, "::1")
+    assert bool(responder.udp(packet, "::1")) == (secret == OURS.secret)
+
+
+def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8.7: with 126 labels in its name, a stranger's packet took 5 ms."""
+    monkeypatch.delattr("smartgw_dns.transfers.primary.TsigExchange")
+    responder, known = Rig(zone("")).responder, replace(OURS, addresses=(("::2", 53),))
+    primary = responder.signed = Primary(responder, [known], time.time)
+    assert responder.udp(request(replace(OURS, algorithm="hmac-sha1").key).to_wire(), "::2")
+    assert primary.refusals == {known: "BADKEY"}
 
 
 def test_a_transfer_is_one_version() -> None:

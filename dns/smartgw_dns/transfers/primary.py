@@ -19,7 +19,7 @@ from smartgw_dns.respond import Responder, Transfer
 from smartgw_dns.transfers import contents
 from smartgw_dns.transfers.contents import Body, SharedBodies
 from smartgw_dns.transfers.secondary import Secondary, empty_catalog, member_changes
-from smartgw_dns.transfers.tsig import TsigExchange
+from smartgw_dns.transfers.tsig import TsigExchange, has_algorithm
 from smartgw_dns.zones.catalog import REFUSED, SERVFAIL
 from smartgw_dns.zones.edits import apply, edit_serial, is_higher
 from smartgw_dns.zones.names import wire_of
@@ -103,8 +103,9 @@ class Primary:
         """See `respond.SignedQueries`."""
         assert query.signature is not None, "only signed queries come here"
         secondary = self._secondaries.get(query.signature.key_name)
-        if secondary is None:
+        if secondary is None or not has_algorithm(packet, query.signature, secondary.algorithm):
             self.counts["badkey"] += 1
+            self._note_refusal(secondary, address, "BADKEY")
             return None
         responder, now = self._responder, int(self._wall())
         try:
@@ -124,8 +125,7 @@ class Primary:
 
         if tsig.error:
             error = dns.rcode.to_text(tsig.error, tsig=True)
-            if any(address == host for host, _ in secondary.addresses):
-                self.refusals[secondary] = error
+            self._note_refusal(secondary, address, error)
             return refuse(NOTAUTH, error.lower())
         self.refusals.pop(secondary, None)
         qtype = query.qtype
@@ -146,6 +146,10 @@ class Primary:
         transfer = self._transfer(secondary, zone, has, address, message)
         self._running[secondary].add(transfer)
         return transfer
+
+    def _note_refusal(self, secondary: Secondary | None, address: str, error: str) -> None:
+        if secondary is not None and any(address == host for host, _ in secondary.addresses):
+            self.refusals[secondary] = error
 
     def _transfer(
         self,

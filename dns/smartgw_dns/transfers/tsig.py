@@ -11,6 +11,7 @@ import dns.rdatatype
 import dns.tsig
 
 from smartgw_dns.query import HEADER, QuerySignature
+from smartgw_dns.zones.names import ROOT
 from smartgw_dns.zones.zone import RECORD_HEAD
 
 _ANY, _TSIG = dns.rdataclass.ANY, dns.rdatatype.TSIG
@@ -19,11 +20,19 @@ _FUDGE: Final = 300
 _library: Any = dns.tsig  # its functions have no types
 
 
+def has_algorithm(packet: bytes, found: QuerySignature, algorithm: str) -> bool:
+    """Return whether a query names this algorithm. dnspython takes milliseconds for a long name."""
+    wanted = len(algorithm).to_bytes() + algorithm.encode() + ROOT
+    return packet[found.rdata_at : found.rdata_at + len(wanted)].lower() == wanted
+
+
 class TsigExchange:
-    """One signed query. `now` is in Unix seconds. Raises ValueError for a malformed signature.
+    """One query that `has_algorithm` of the key. Raises ValueError for a malformed signature.
+
+    `now` is in Unix seconds.
 
     Attributes:
-        error: 0, BADKEY, BADSIG or BADTIME.
+        error: 0, BADSIG or BADTIME.
         size: octets that `sign` adds to the response to a valid query.
     """
 
@@ -42,8 +51,6 @@ class TsigExchange:
             _library.validate(packet, key, key.name, self._asked, signed_at, b"", found.at)
             if abs(signed_at - now) > min(_FUDGE, self._asked.fudge):
                 self.error = dns.rcode.BADTIME
-        except dns.tsig.BadAlgorithm:
-            self.error = dns.rcode.BADKEY
         except dns.tsig.BadSignature:
             self.error = dns.rcode.BADSIG
         except dns.exception.DNSException as error:
@@ -62,7 +69,7 @@ class TsigExchange:
         if self.error == dns.rcode.BADTIME:
             # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
             rdata, now = rdata.replace(error=self.error, other=now.to_bytes(6)), rdata.time_signed
-        if self.error in (dns.rcode.BADKEY, dns.rcode.BADSIG):
+        if self.error == dns.rcode.BADSIG:
             rdata = rdata.replace(error=self.error, mac=b"", other=b"")
         else:
             rdata, _ = _library.sign(message, self._key, rdata, now, self._asked.mac)
