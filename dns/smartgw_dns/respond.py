@@ -288,6 +288,10 @@ class Responder:
         """Return the response to a parsed query, of at most `most` octets."""
         return self.message(query, self._look(query), address, most)
 
+    def is_secondary(self, address: str) -> bool:
+        """Return whether the settings name this address as that of a secondary."""
+        return self.signed is not None and address in self.signed.addresses
+
     # ---- what is kept ----
 
     def _keep(self, asked: bytes, answer: tuple[bytes, object]) -> None:
@@ -344,7 +348,7 @@ class Responder:
         now = int(self._wall() / _SLICE)
         if now != self._slice:
             self._slice, self._spent = now, 0.0
-        if self.signed is not None and address in self.signed.addresses:
+        if self.is_secondary(address):
             return tcp or self._spent < _MOST_SPENT + _FOR_SECONDARIES
         return self._spent < _MOST_SPENT
 

@@ -170,7 +170,7 @@ class Server:
     def has_room(self, address: str) -> bool:
         """Return whether an address may open another connection.
 
-        If possible, an idle one is closed for it.
+        If possible, an idle one is closed for it. Other networks cannot keep a secondary out.
         """
         name = network(address)
         # Where there are few places, a quarter is for others.
@@ -179,7 +179,8 @@ class Server:
         if not has_share and len(self.connections) < self._most:
             return True
         oldest = next(one for one in self.connections if not has_share or one.network == name)
-        if oldest.deadline - self.idle + _LEAST_IDLE_SECONDS > self.loop.time():
+        is_busy = oldest.deadline - self.idle + _LEAST_IDLE_SECONDS > self.loop.time()
+        if is_busy and (has_share or not self.responder.is_secondary(address)):
             return False
         oldest.end()
         return True

@@ -166,7 +166,8 @@ def _secondary(settings: SecondaryConfig) -> Secondary:
 
     return Secondary(
         *(settings.key_name, tsig_secret(settings.key_file.read_bytes()), settings.algorithm),
-        tuple(map(split_host_port, settings.addresses)),
+        # As sockets spell them.
+        tuple((str(ip_address(ip)), port) for ip, port in map(split_host_port, settings.addresses)),
         None if settings.zones is None else frozenset(map(key, settings.zones)),
         None if settings.catalog is None else key(settings.catalog),
     )
