@@ -42,11 +42,12 @@ def check_delegation(above: Zone, child: Zone) -> None:
             f"run: smartgw zones set {upper} {lower} NS {names}",
         )
     found = place.entry.get(DS) if place.key == child.origin else None
-    dnskeys = child.signer.dnskeys if isinstance(child, SignedZone) else ()
+    keys = child.signing.keys if isinstance(child, SignedZone) else ()
+    dnskeys = [key.dnskey for key in keys if key.offered]
     if found and not any(matches(child.origin, key, ds) for key in dnskeys for ds in found.rdatas):
         raise UnsafeStep(
             "ds_mismatch",
-            f"the DS of {lower} in {upper} matches no key of that zone; "
+            f"the DS of {lower} in {upper} matches no key that resolvers know of that zone; "
             "leave it out, because the gateways set it",
         )
 

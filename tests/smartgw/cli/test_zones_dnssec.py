@@ -1,6 +1,7 @@
 """`smartgw zones sign`, `roll`, `unsign` and `check` against the real API (8.9 to 8.11)."""
 
 import json
+import shlex
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -42,7 +43,7 @@ async def zones(run: Run) -> Run:
     """Runs `smartgw zones`, checks its code, and gives all output. `z` delegates the zone `a.z`."""
 
     async def zones(line: str, code: int = 0) -> str:
-        found, out, err = await run("zones", *line.split())
+        found, out, err = await run("zones", *shlex.split(line))
         assert found == code, out + err
         return " ".join((out + err).split())
 
@@ -125,6 +126,13 @@ async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
     assert "RRSIG" in await zones("export a.z --signed")
     await zones("delete a.z --force")
     assert await zones("show z --type DS") == "no such records"
+
+
+async def test_a_ds_cannot_be_written_before_its_time(zones: Run) -> None:
+    """8.10, 8.11: resolvers that have the child's unsigned answers would reject them."""
+    await zones("sign z")
+    ds = json.loads(await zones("sign a.z --json"))["keys"][0]["ds"]
+    assert "the gateways set it" in await zones(f"set z a DS '{ds}'", 1)
 
 
 async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gateway: Any) -> None:
