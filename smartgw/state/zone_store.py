@@ -27,7 +27,7 @@ from smartgw.state.zone_records import (
     part_name,
 )
 from smartgw.state.zones import Version, Zones, stored_zone
-from smartgw_dns.dnssec.delegations import keep_ds
+from smartgw_dns.dnssec.delegations import keep_delegations
 from smartgw_dns.dnssec.signed_zone import check_signable
 from smartgw_dns.dnssec.signing import Signing
 from smartgw_dns.zones.edits import EditRefused, Why, edit_serial, next_serial
@@ -201,7 +201,7 @@ class ZoneStore:
     async def _redo(self, origin: bytes) -> None:
         """Store the records of the backup as the next version of the zone in force.
 
-        Secondaries ignore a lower serial, and resolvers reject a former key.
+        Secondaries ignore a lower serial, and resolvers reject a former key or an undelegated zone.
         """
         await self.zones.reach(origin, 0)
         desired, before = self.durable.desired, self.zones.version(origin)
@@ -210,7 +210,9 @@ class ZoneStore:
         if before is None or head is None or not before.is_undone_by(found):
             return
         zone = await self._aside.run(stored_zone, desired, head)
-        zone = await self._aside.run(keep_ds, self.zones.catalog, before.zone, zone, Zone)
+        zone = await self._aside.run(
+            keep_delegations, before.zone, zone, lambda child: head_key(child) in desired.records
+        )
         await self.put(before, edit_serial(zone, next_serial(before.zone.serial)), over=found)
 
     # ---- steps ----

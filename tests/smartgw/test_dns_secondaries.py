@@ -108,11 +108,15 @@ def test_all_serve_a_signed_zone_that_validates(rig: Primaries) -> None:
 def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """8.11: the records of the backup reach the secondaries, and the present DS validates them."""
-    zone, child, gateway = "back.test.", "open.back.test.", rig.gateways[0]
+    """8.11: the records of the backup reach the secondaries, and the present DS validates them.
+
+    The backup lacks the delegation of the child, which only a signed zone needs.
+    """
+    zone, child, gateway = "back.test.", "sub.back.test.", rig.gateways[0]
     for name in (zone, child):
         rig.call("PUT", f"{name}/file", FILE)
     with restored_from_backup(gateway.cluster.nats, "smartgw"):
+        rig.call("PUT", f"{zone}/rrsets/{child}/NS", {"ttl": 60, "rdata": [f"www.{zone}"]})
         anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
         rig.call("PUT", f"{child}/dnssec?force=true")
         wait_until(lambda: ask(rig.ports[0], child, "DS").answer)

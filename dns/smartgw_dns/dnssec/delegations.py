@@ -4,7 +4,7 @@ A signed zone denies every zone below it that it does not delegate. So resolvers
 answers of such a zone for forged.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signer import ds_of
@@ -58,14 +58,25 @@ def check_children(catalog: Catalog, zone: Zone) -> None:
         check_delegation(zone, child)
 
 
-def keep_ds(catalog: Catalog, before: Zone, imported: Zone, of: type[Zone] = SignedZone) -> Zone:
-    """Return an imported zone with the present DS records of our zones `of` a kind below it."""
+def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
+    """Return an imported zone with the present DS records of our signed zones below it."""
     changes = []
     for key, entry in imported.leading.items():
         old = before.entries.get(key) if entry.get(NS) and key != imported.origin else None
-        if old is not None and isinstance(catalog.zones.get(key), of):
+        if old is not None and isinstance(catalog.zones.get(key), SignedZone):
             changes.append(Change(key, DS, old.get(DS)))
     return apply(imported, changes) if changes else imported
+
+
+def keep_delegations(before: Zone, restored: Zone, is_ours: Callable[[bytes], bool]) -> Zone:
+    """Return the zone of a backup with the present NS and DS records of our zones below it."""
+    changes = [
+        Change(entry.owner, rdtype, entry.get(rdtype))
+        for key, entry in before.leading.items()
+        if entry.get(NS) and key != before.origin and is_ours(key)
+        for rdtype in (NS, DS)
+    ]
+    return apply(restored, changes)
 
 
 def _children(catalog: Catalog, zone: Zone) -> Iterator[Zone]:
