@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from smartgw.executor import BackgroundExecutor
@@ -89,11 +90,15 @@ async def start(nats_server: Nats, count: int = 2) -> list[ZoneGateway]:
 
 async def same(gateways: Iterable[ZoneGateway], zone: Zone, within: float = PATIENCE) -> None:
     """Wait until all have this version of the zone `z.` in force."""
-    wanted = [(entry.owner, entry.rrsets) for _, entry in zone.sorted()]
+    wanted = _content(zone)
     for gateway in gateways:
-        await until(lambda gateway=gateway: _content(gateway) == wanted, within)  # type: ignore[misc]
+        while not (now := gateway.zones.version(ORIGIN)) or _content(now.zone) != wanted:
+            await until(partial(_has_another, gateway, now), within)
 
 
-def _content(gateway: ZoneGateway) -> object:
-    version = gateway.zones.version(ORIGIN)
-    return version and [(entry.owner, entry.rrsets) for _, entry in version.zone.sorted()]
+def _has_another(gateway: ZoneGateway, version: Version | None) -> bool:
+    return gateway.zones.version(ORIGIN) is not version
+
+
+def _content(zone: Zone) -> object:
+    return [(entry.owner, entry.rrsets) for _, entry in zone.sorted()]

@@ -5,6 +5,7 @@ the unused parts. Of two concurrent changes of a zone, the second is refused.
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import time
@@ -45,6 +46,9 @@ IN_FORCE: Final = 5.0
 LARGE: Final = 5_000
 """Records of a zone that is packed beside the event loop."""
 _RETRY_SECONDS: Final = 1.0
+_LONGEST_PAUSE: Final = 60.0
+_MOST_WAITING: Final = 1_000
+"""Changes whose unused parts wait for a store that is away."""
 
 _log = logging.getLogger(__name__)
 
@@ -119,18 +123,18 @@ class ZoneStore:
         )
         if len(encode(head)) > LARGEST:
             raise EditRefused(Why.ZONE_TOO_LARGE, zone.origin)
-        written = await self._write(parts)
+        written = await self._write(zone.origin, parts)
         try:
             stored = await self.durable.write(head, 0 if found is None else found.revision)
         except (Conflict, StateUnavailable) as error:
             # Where it may be stored, or we are ended meanwhile, its parts may be needed.
             if not (isinstance(error, StateUnavailable) and error.sent):
-                self._delete_soon(written)
+                self._delete_soon(zone.origin, written)
             raise
         if old is not None:
-            self._delete_soon(part_key(zone.origin, name) for name in old.parts - head.parts)
+            self._delete_soon(zone.origin, old.parts - head.parts)
         if touched is None:
-            self._delete_soon(self._abandoned(zone.origin))
+            self._delete_soon(zone.origin, self._abandoned(zone.origin))
         await self._in_force(zone.origin, stored.revision)
         return stored
 
@@ -172,12 +176,12 @@ class ZoneStore:
         """
         await self.durable.delete(head_key(origin), found.revision)
         if (head := _head(found)) is not None:
-            self._delete_soon(part_key(origin, name) for name in head.parts)
-        self._delete_soon(self._abandoned(origin))
+            self._delete_soon(origin, head.parts)
+        self._delete_soon(origin, self._abandoned(origin))
         await self._in_force(origin, found.revision)
 
     async def stop(self) -> None:
-        """Stop deleting. A later change deletes the rest."""
+        """Stop deleting. A later write of the whole zone deletes the rest."""
         await end(*self._sweeping, self._redoing)
 
     # ---- after the restore of a backup (contract 8.11) ----
@@ -228,8 +232,8 @@ class ZoneStore:
         known = Packed(head.content, count=len(contents), size=head.size)
         return repack(known, lambda number: b"".join(contents[number]), zone, touched)
 
-    async def _write(self, parts: Iterable[ZonePart]) -> list[str]:
-        """Store parts, a few at a time. Return their keys."""
+    async def _write(self, origin: bytes, parts: Iterable[ZonePart]) -> list[str]:
+        """Store parts, a few at a time. Return their names."""
         written: list[str] = []
         free = asyncio.Semaphore(AT_ONCE)
         failed: list[Exception] = []
@@ -238,7 +242,7 @@ class ZoneStore:
             async with free:
                 if failed:
                     return
-                written.append(part_key(part.origin, part.name))
+                written.append(part.name)
                 try:
                     await self.durable.write(part, 0)
                 except (Conflict, StateUnavailable) as error:
@@ -246,7 +250,7 @@ class ZoneStore:
 
         await asyncio.gather(*map(write, parts))
         if failed:
-            self._delete_soon(written)
+            self._delete_soon(origin, written)
             error = failed[0]
             # A part may be stored all the same, but without its head it is nothing.
             raise StateUnavailable(error.reason) if isinstance(error, StateUnavailable) else error
@@ -260,12 +264,12 @@ class ZoneStore:
         return all(stored(prefix + name) is not None for name in head.parts)
 
     def _abandoned(self, origin: bytes) -> list[str]:
-        """Return the keys of old parts that no version of a zone uses."""
+        """Return the names of old parts that no version of a zone uses."""
         desired, prefix = self.durable.desired, part_key(origin, "")
         head = _head(desired.records.get(head_key(origin)))
         needed = frozenset[str]() if head is None else head.parts
         return [
-            key
+            key.removeprefix(prefix)
             for key, stored in desired.records.items()
             if key.startswith(prefix)
             and key.removeprefix(prefix) not in needed
@@ -273,19 +277,34 @@ class ZoneStore:
             and time.time() - stored.time > ABANDONED
         ]
 
-    def _delete_soon(self, keys: Iterable[str]) -> None:
+    def _delete_soon(self, origin: bytes, names: Iterable[str]) -> None:
         """Delete parts in the background."""
-        task = asyncio.create_task(self._delete(list(keys)), name="zone parts")
+        task = asyncio.create_task(self._delete(origin, set(names)), name="zone parts")
         self._sweeping.add(task)
         task.add_done_callback(self._sweeping.discard)
 
-    async def _delete(self, keys: Iterable[str]) -> None:
-        for key in keys:
+    async def _delete(self, origin: bytes, names: set[str]) -> None:
+        """Delete parts, and try again while the store is away."""
+        pause = _RETRY_SECONDS
+        while names:
+            name = names.pop()
             try:
-                await self.durable.delete(key)
-            except (Conflict, StateUnavailable) as error:
-                _log.info("zones: a part that is not needed stays for now: %s", error)
-                return
+                await self._delete_unused(origin, name)
+            except StateUnavailable as error:
+                if pause == _RETRY_SECONDS:
+                    _log.info("zones: a part that is not needed stays for now: %s", error)
+                if len(self._sweeping) > _MOST_WAITING:
+                    return
+                names.add(name)
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _LONGEST_PAUSE)
+
+    async def _delete_unused(self, origin: bytes, name: str) -> None:
+        """Delete a part, unless a restored backup needs it again. Raises StateUnavailable."""
+        await self.durable.look()
+        if (head := self.head(origin)) is None or name not in head.parts:
+            with contextlib.suppress(Conflict):  # a later version of the gateway has written it
+                await self.durable.delete(part_key(origin, name))
 
     async def _in_force(self, origin: bytes, revision: int) -> None:
         try:

@@ -1,5 +1,5 @@
-"""Fixtures of black-box tests: one cluster and one gateway for the whole session, apps and
-hosts for each test.
+"""Fixtures of black-box tests: one cluster and one gateway for each file, apps and hosts for each
+test. No file meets what another has left, and no gateway idles beside files that need none.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ import pytest
 
 from tests.browser import Chromium
 from tests.gateway import Cluster, Gateway, Host, MakeHost
+from tests.servers import PATIENCE
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """A cluster with a bus and no gateway yet; all tests share it."""
+    """A cluster with a bus and no gateway yet; the tests of a file share it."""
     cluster = Cluster()
     try:
         yield cluster
@@ -23,9 +24,9 @@ def cluster() -> Iterator[Cluster]:
         cluster.stop()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Gateway:
-    """The gateway with default deadlines that all tests share."""
+    """The gateway with default deadlines that the tests of a file share."""
     return cluster.gateway()
 
 
@@ -42,6 +43,14 @@ def make_host(cluster: Cluster) -> Iterator[MakeHost]:
     yield make
     for host in made:
         host.stop()
+
+
+@pytest.fixture
+def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For stores in this process whose bus never freezes: a slow machine is no store that fails."""
+    for name in ("store.LONGEST", "store.ANSWER_TIMEOUT", "follow.ANSWER_TIMEOUT", "follow.SILENT"):
+        monkeypatch.setattr(f"smartgw.state.{name}", PATIENCE)
+    monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)
 
 
 @pytest.fixture(scope="module")

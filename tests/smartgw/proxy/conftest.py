@@ -10,7 +10,7 @@ import pytest
 from tests.gateway import Cluster, Gateway
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cramped(
     cluster: Cluster, gateway: Gateway, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Gateway]:
@@ -27,7 +27,7 @@ def cramped(
     made.stop()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def access_log(cramped: Gateway) -> Path:
     """The access log of `cramped`."""
     text = cramped.config.read_text()

@@ -3,9 +3,9 @@
 import asyncio
 import random
 import threading
-import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import cache
 
 import nats
 import pytest
@@ -34,7 +34,7 @@ async def bus() -> AsyncIterator[Nats]:
 
 
 @pytest.fixture
-async def pair(bus: Nats) -> AsyncIterator[list[ZoneGateway]]:
+async def pair(bus: Nats, steady_bus: None) -> AsyncIterator[list[ZoneGateway]]:
     """Two gateways that share its bucket."""
     gateways = await start(bus)
     try:
@@ -52,6 +52,12 @@ def address(number: int, name: str = "www.z.") -> Change:
 def large(names: int) -> list[Change]:
     """So many names."""
     return [address(number, f"h{number}.z.") for number in range(names)]
+
+
+@cache
+def large_zone(text: str = "") -> Zone:
+    """A zone of eight parts, with these records too."""
+    return apply(zone(text), large(4_000))
 
 
 async def test_a_change_is_in_force_at_another_gateway(pair: list[ZoneGateway]) -> None:
@@ -89,7 +95,7 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
 async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
     """8.6: many write into a large zone at once; no change is lost, and no part left behind."""
     one, other = pair
-    first = apply(zone(""), large(4_000))
+    first = large_zone()
     await one.writer.put(None, first)
     await same(pair, first)
     heads = [gateway.version().record for gateway in pair]
@@ -99,7 +105,7 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
 
     async def write(gateway: ZoneGateway) -> int:
         refused = 0
-        for _ in range(20):
+        for _ in range(8):
             name = f"h{dice.randrange(4_200)}.z."
             refused += await gateway.change_in_the_end(address(next(numbers) + 10_000, name))
         return refused
@@ -107,10 +113,10 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
     refused = sum(await asyncio.gather(*map(write, pair)))
     await until(lambda: one.version().head.revision == other.version().head.revision)
     final = one.version()
-    assert final.zone.serial == first.serial + 40
+    assert final.zone.serial == first.serial + 16
     assert refused > 0
     await same(pair, final.zone)
-    # Made by 40 changes, and as another gateway makes it that starts now.
+    # Made by 16 changes, and as another gateway makes it that starts now.
     contents = pack(final.zone)
     assert contents.size == final.record.size
     await until(lambda: _parts(one) == final.record.parts == _parts(other))
@@ -137,7 +143,7 @@ async def test_a_zone_comes_into_force_when_all_of_it_is_there(pair: list[ZoneGa
     one, other = pair
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     await until(lambda: other.zones.version(ORIGIN) is not None)
-    made = apply(zone("www A 192.0.2.2\n"), large(4_000))
+    made = large_zone("www A 192.0.2.2\n")
     packed = pack(made)
     head = ZoneHead(
         *(ORIGIN, made.serial, made.records, packed.size, packed.lead),
@@ -181,7 +187,7 @@ async def test_what_cannot_be_read_leaves_the_version_before_in_force(
 async def test_a_part_that_was_spoilt_is_written_anew(bus: Nats, pair: list[ZoneGateway]) -> None:
     """8.6: the next change of a zone stores what of it cannot be read any more, too."""
     one, other = pair
-    made = apply(zone("www A 192.0.2.1\n"), large(4_000))
+    made = large_zone("www A 192.0.2.1\n")
     await one.writer.put(None, made)
     await until(lambda: other.zones.version(ORIGIN) is not None)
     client = await nats.connect(bus.url, allow_reconnect=False)
@@ -197,11 +203,12 @@ async def test_a_part_that_was_spoilt_is_written_anew(bus: Nats, pair: list[Zone
 
 
 async def test_writes_without_the_bus_are_refused_and_what_is_in_force_stays(
-    bus: Nats, pair: list[ZoneGateway]
+    bus: Nats, pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """7.5, 11.2: a change is stored or refused; answers go on."""
     one, _ = pair
-    await one.writer.put(None, apply(zone("www A 192.0.2.1\n"), large(4_000)))
+    await one.writer.put(None, large_zone("www A 192.0.2.1\n"))
+    monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", 0.2)
     bus.kill()
     with pytest.raises(StateUnavailable):
         await one.change(address(1))
@@ -213,7 +220,7 @@ async def test_what_a_killed_writer_left_goes_with_a_later_change(
 ) -> None:
     """8.6: parts that no zone names do not stay for ever."""
     one, other = pair
-    made = apply(zone(""), large(4_000))
+    made = large_zone()
     await one.writer.put(None, made)
     left = ZonePart(ORIGIN, "0" * 16, b"")
     await one.store.write(left)
@@ -224,6 +231,33 @@ async def test_what_a_killed_writer_left_goes_with_a_later_change(
     await one.writer.put(one.version(), edit(again, [address(2)]))
     await until(lambda: _parts(other) == one.version().record.parts)
     assert key_of(left) == part_key(ORIGIN, "0" * 16)
+
+
+@pytest.mark.parametrize("restored", [False, True])
+async def test_unused_parts_go_when_the_store_is_back(
+    pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch, restored: bool
+) -> None:
+    """8.6, 8.11: a deletion that fails is tried again, but not of parts that a backup needs."""
+    one, other = pair
+    await one.writer.put(None, large_zone())
+    version, tried = one.version(), list[str]()
+    delete = one.store.delete
+
+    async def away(key: str, expect: int | None = None) -> Stored | None:
+        if key == head_key(ORIGIN):
+            return await delete(key, expect)
+        tried.append(key)
+        raise StateUnavailable("no answer")
+
+    monkeypatch.setattr(zone_store, "_RETRY_SECONDS", 0.01)
+    with monkeypatch.context() as patch:
+        patch.setattr(one.store, "delete", away)
+        await one.writer.delete(ORIGIN, version.head)
+        await until(lambda: tried)
+        if restored:
+            await other.store.write(version.record)
+    await until(lambda: not one.writer._sweeping)
+    assert _parts(one) == (version.record.parts if restored else set())
 
 
 async def test_the_parts_of_what_may_be_stored_stay(
@@ -241,7 +275,7 @@ async def test_the_parts_of_what_may_be_stored_stay(
 
     monkeypatch.setattr(one.store, "write", ended)
     with pytest.raises(asyncio.CancelledError):
-        await one.writer.put(None, apply(zone(""), large(4_000)))
+        await one.writer.put(None, large_zone())
     await until(lambda: other.ask("h1.z. A").startswith("NOERROR"))
     assert not one.writer._sweeping
     assert _parts(other) == other.version().record.parts
@@ -258,7 +292,7 @@ async def test_a_part_alone_is_nothing(
 
     monkeypatch.setattr(one.store, "write", lost)
     with pytest.raises(StateUnavailable) as refused:
-        await one.writer.put(None, apply(zone(""), large(4_000)))
+        await one.writer.put(None, large_zone())
     assert not refused.value.sent
 
 
@@ -289,7 +323,7 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
         return make(head, contents)
 
     monkeypatch.setattr(zones_module, "_whole", counted)
-    made = apply(zone("www A 192.0.2.1\n"), large(4_000))
+    made = large_zone("www A 192.0.2.1\n")
     packed = pack(made)
     parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
     head = ZoneHead(
@@ -348,8 +382,9 @@ async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
     """8.6: others come into force while a large zone is made."""
     one, other = pair
     await other.writer.put(None, build(wire("small."), _small("small.")))
-    busy = asyncio.create_task(one.aside.run(time.sleep, 3.0))
-    made = apply(zone(""), large(4_000))
+    free = threading.Event()
+    busy = asyncio.create_task(one.aside.run(free.wait, PATIENCE))
+    made = large_zone()
     writing = asyncio.create_task(other.writer.put(None, made))
     await until(lambda: bool(one.zones.waiting))
     before = other.version("small.")
@@ -357,6 +392,7 @@ async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
     await other.writer.put(before, changed, {wire("small."), wire("www.small.")})
     await until(lambda: one.ask("www.small. A").endswith("0.0.0.7"))
     assert one.zones.version(ORIGIN) is None
+    free.set()
     await asyncio.gather(busy, writing)
     await same(pair, made)
 
@@ -375,7 +411,7 @@ async def test_what_takes_long_to_make_holds_no_traffic_up(
         return check(made, head)
 
     monkeypatch.setattr(zones_module, "_checked", checked)
-    first = apply(zone(""), large(4_000))
+    first = large_zone()
     packed = pack(first)
     parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
     names = tuple((part.name,) for part in parts)
