@@ -496,10 +496,7 @@ class Cluster:
         self.write_enrolment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
         for gateway in (one for one in self.gateways if not one.needs_proxy_header):
-            wait_until(
-                lambda gateway=gateway: gateway.ask(marker).status == 503,  # type: ignore[misc]
-                what="the enrolments in force",
-            )
+            wait_until(partial(_has_app, gateway, marker), what="the enrolments in force")
 
     def gateway(self, changes: Config | None = None) -> Gateway:
         """Start one more gateway of this cluster and wait until it is ready."""
@@ -588,6 +585,11 @@ class Cluster:
                 last = now
                 for host in list(self.beating):
                     host.publish(MessageKind.HEARTBEAT)
+
+
+def _has_app(gateway: Gateway, hostname: str) -> bool:
+    # A gateway with a certificate redirects every other path to HTTPS.
+    return gateway.ask(hostname, "/.well-known/acme-challenge/").status == 503
 
 
 def _about(gateway: Gateway, host: Host) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 import nats
 import pytest
 
-from tests.servers import Nats, Valkey, alive, find_binary
+from tests.servers import PATIENCE, Nats, Valkey, alive, find_binary
 
 
 async def test_nats_answers_and_ends() -> None:
@@ -80,7 +80,7 @@ def test_a_server_dies_with_its_parent(tmp_path: Path) -> None:
         pid = int(parent.stdout.readline())
         assert alive(pid)
         parent.send_signal(signal.SIGKILL)
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + PATIENCE
     while alive(pid):
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGKILL)

@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -73,7 +73,9 @@ class Drill:
     clusters: Federation
     owners: dict[str, str]
     rng: random.Random
-    until: float = 0.0
+    over: Callable[[Drill], bool]
+    """Whether the clients have done enough."""
+    begun: float = 0.0
     requests: int = 0
     answers: int = 0
     resets: Counter[str] = field(default_factory=Counter)
@@ -121,7 +123,7 @@ class Drill:
 
     async def reset(self, client: str) -> None:
         """Reset one connection after the other, each at another moment."""
-        while time.monotonic() < self.until:
+        while not self.over(self):
             name = self.rng.choice(list(MOMENTS))
             app = self.rng.choice(list(self.owners))
             kinds = {kind: self.target(client, app, kind) for kind in ("plain", "slow", "stream")}
@@ -138,7 +140,7 @@ class Drill:
     async def work(self, client: str) -> None:
         """Read and write, on connections that are kept for some requests and on new ones."""
         used: Counter[str] = Counter()
-        while time.monotonic() < self.until:
+        while not self.over(self):
             with await self.connect(client) as sock:
                 for method in self.rng.choice(("GET", "POST", "GET POST POST GET")).split():
                     app = self.rng.choice(list(self.owners))
@@ -217,18 +219,18 @@ async def _answer(sock: socket.socket, request: str, body: str) -> str:
     return answer
 
 
-async def _load(drill: Drill, seconds: float) -> None:
+async def _load(drill: Drill) -> None:
     resetting = [f"127.77.0.{n + 1}" for n in range(RESETTING)]
     working = [f"127.77.1.{n + 1}" for n in range(WORKING)]
-    drill.until = time.monotonic() + seconds
+    drill.begun = time.monotonic()
     await asyncio.gather(*map(drill.reset, resetting), *map(drill.work, working))
     await asyncio.to_thread(wait_until, drill.idle, what="the end of all requests")
     await asyncio.sleep(0.5)  # the log is written five times as often
     await drill.look_at_windows([*resetting, *working])
 
 
-def run(folder: Path, seconds: float, seed: int = 1) -> Drill:
-    """Have all clients at two clusters for so long."""
+def run(folder: Path, over: Callable[[Drill], bool], seed: int = 1) -> Drill:
+    """Have all clients at two clusters until it is over."""
     ids = ("c1", "c2")
     with Valkey() as store:
         # A busy machine must not make a check late: what is late one process counts alone.
@@ -239,10 +241,10 @@ def run(folder: Path, seconds: float, seed: int = 1) -> Drill:
         }
         with Federation(folder, ids, settings=settings) as clusters:
             owners = {clusters.app(one): one for one in ids}
-            drill = Drill(clusters, owners, random.Random(seed))
+            drill = Drill(clusters, owners, random.Random(seed), over)
             for app, owner in owners.items():
                 clusters.host(owner, app, each(drill.serve))
-            asyncio.run(_load(drill, seconds))
+            asyncio.run(_load(drill))
             drill.lost += drill.errors()
             return drill
 
@@ -253,7 +255,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
-        drill = run(Path(folder), args.seconds, args.seed)
+        drill = run(Path(folder), lambda it: time.monotonic() > it.begun + args.seconds, args.seed)
     faults = {"lost": drill.lost, "misnamed": drill.misnamed, "inexact": drill.inexact}
     for name, lines in faults.items():
         for line in lines[:10]:

@@ -720,7 +720,7 @@ async def test_a_hurry_leaves_nothing_to_the_thread() -> None:
 
 async def test_jobs_end_with_the_bus() -> None:
     """What waits and what is under way is let go, whoever waits for it goes on, no thread stays."""
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     done: list[bytes] = []
     bus = Bus(("nats://127.0.0.1:1",), name="jobs")
     bus.follow("t.>", lambda delivery: Slow(delivery, done))
@@ -728,13 +728,13 @@ async def test_jobs_end_with_the_bus() -> None:
         bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
     waiting = asyncio.create_task(bus.queue.handled())
     await until(lambda: done)
-    assert threading.active_count() == threads + 1
+    (thread,) = set(threading.enumerate()) - threads
     await bus.stop()
     await asyncio.wait_for(waiting, PATIENCE)
     had = len(done)
     await asyncio.sleep(0.05)
     assert len(done) == had < 1_000
-    assert threading.active_count() == threads
+    assert not thread.is_alive()
 
 
 async def test_what_makes_the_bus_press() -> None:

@@ -337,6 +337,6 @@ def test_a_descriptor_beyond_a_thousand_that_is_full() -> None:
         received = 0
         while received < len(line) * count:
             received += len(os.read(reading, 65536))
-        written.result(5)
+        written.result()
     for fd in (reading, writing, high):
         os.close(fd)

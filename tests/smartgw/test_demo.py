@@ -134,9 +134,7 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
         return output
 
     def status(facts: dict[str, Any]) -> int:
-        deadline = time.monotonic() + 2.0
-        while ask(facts, "/echo")[0] == 200 and time.monotonic() < deadline:
-            time.sleep(0.02)
+        wait_until(lambda: ask(facts, "/echo")[0] != 200, what="the suspension in force")
         return ask(facts, "/echo")[0]
 
     for again in (False, True):

@@ -1,8 +1,11 @@
 """Tenants who want the same domains, and days of many domains, as far as each run can show them."""
 
+import pytest
+
 from tests.drills import domain_days, domain_lives
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_each_name_has_one_holder() -> None:
     """7.4, 7.8: of two who race one is told 409, a record that was left behind proves nothing for
     the heir of an app's id, and a new owner is served after one look.

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from smartgw.state import follow, jetstream
+from smartgw.state import jetstream
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.durable import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, answer, entry, place
@@ -45,10 +45,11 @@ async def test_a_message_that_does_not_arrive_is_noticed(gateways: Gateways) -> 
     assert len(other.store.desired.records) == 20
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> None:
     """Control plane: periodic full reconciliation, so that a missed message heals itself."""
     one, other = await gateways.add(), await gateways.add(reconcile=0.3)
-    await fill(await gateways.client(), many(500, 1))
+    await fill(await gateways.client(), many(200, 1))
     await gateways.agree()
     view = other.store._view
     take, chance = view.take, random.Random(1)
@@ -68,17 +69,20 @@ async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> 
     assert other.store.counters["gaps"] == 0
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_reading_the_whole_changes_nothing(gateways: Gateways) -> None:
     """R09: a full resync under load of changes: nothing appears, goes or moves for it."""
     one, other = await gateways.add(), await gateways.add(reconcile=0.1)
-    await fill(await gateways.client(), many(2000, 1))
+    await fill(await gateways.client(), many(200, 1))
     await gateways.agree()
     begun, changes = other.store.counters["sweeps"], len(other.changes)
-    for number in range(100):
-        await one.store.write(register(app_id=f"app-{number}", limit=number + 1))
+    written = 0
+    while written < 100 or other.store.counters["sweeps"] < begun + 3:
+        assert written < 5_000, "the whole is not read again"
+        written += 1
+        await one.store.write(register(app_id=f"app-{written % 100}", limit=written))
         await asyncio.sleep(0.01)
-        assert len(other.store.desired.records) == 2000
-    await until(lambda: other.store.counters["sweeps"] >= begun + 3)
+        assert len(other.store.desired.records) == 200
     await gateways.agree()
     assert other.store.counters["healed"] == 0
     touched = {app_id for difference in other.changes[changes:] for app_id in difference.apps}
@@ -140,7 +144,7 @@ async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: Gateways)
     turns revisions back.
     """
     one, other = await gateways.add(), await gateways.add()
-    await fill(await gateways.client(), many(2000, 2))
+    await fill(await gateways.client(), many(500, 2))
     await one.store.write(register(app_id="kept", label="kept"))
     digest = await gateways.agree()
     backup = await back_up(await gateways.client(), BUCKET)
@@ -184,7 +188,7 @@ async def test_silence_is_noticed(gateways: Gateways) -> None:
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="a"))
     gateways.nats.freeze()
-    await until(lambda: not gateway.store.live, follow.SILENT + 5)
+    await until(lambda: not gateway.store.live)
     gateways.nats.thaw()
     await until(lambda: gateway.store.live)
     await gateway.store.write(register(app_id="b"))

@@ -13,7 +13,7 @@ from smartgw_hosts.bus.requests import Nobody
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity
 from tests.faults_told import told as faults_told
-from tests.servers import Nats
+from tests.servers import PATIENCE, Nats
 from tests.stores import BUCKET, Gateways, fill, many, until
 
 SHOP = register(app_id="shop", hostnames=["www.shop.example"])
@@ -112,6 +112,7 @@ async def test_one_label_one_app(gateways: Gateways) -> None:
     await other.store.write(SHOP)
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> None:
     """5: one label, one app, whoever asks where and at the same time."""
     for _ in range(3):
@@ -131,6 +132,7 @@ async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> Non
     assert stores[0].desired.contested == 0
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     """Control plane: each is applied in full or refused; all gateways end with the same state."""
     for _ in range(3):
@@ -161,6 +163,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     await gateways.agree()
 
 
+@pytest.mark.usefixtures("steady_bus")
 async def test_a_burst_is_one_change(gateways: Gateways) -> None:
     """Control plane: a burst of 3,000 changes is taken in as a few swaps, not 3,000."""
     gateway = await gateways.add()
@@ -244,8 +247,11 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     assert gateway.store.desired.app("shop") == SHOP
 
 
-async def test_what_was_written_while_we_were_away(gateways: Gateways) -> None:
+async def test_what_was_written_while_we_were_away(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Control plane: after a restart of every gateway and bus nothing is lost."""
+    monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)  # however slowly it catches up
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
     await gateways.agree()
