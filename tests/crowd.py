@@ -37,7 +37,9 @@ def run(session: pytest.Session, processes: int) -> None:
     files: dict[Path, list[pytest.Item]] = {}
     for item in session.items:
         files.setdefault(item.path, []).append(item)
-    todo = iter(files)
+    # The largest first: no long file is left for the end, and files that wait run beside others
+    # that compute. In the order of their names, whole folders wait or compute together.
+    todo = iter(sorted(files, key=lambda path: -path.stat().st_size))
     forks: dict[Connection, Fork] = {}
     lost: list[str] = []
     hook = session.config.hook
@@ -102,6 +104,9 @@ def _work(
     code = 1
     try:
         die_with(parent_pid)
+        # Linux shares the cores out among sessions. Each server has one, and all forks together
+        # would get as little as one of forty servers.
+        os.setsid()
         _be_apart(session.config, number)
         session.config.pluginmanager.register(_Reporter(session.config, parent))
         coming = _items(files, parent)
@@ -113,9 +118,6 @@ def _work(
             item = following
         code = 0
     except KeyboardInterrupt:
-        signal.signal(
-            signal.SIGINT, signal.SIG_IGN
-        )  # the terminal's and the parent's may both come
         session._setupstate.teardown_exact(None)
     except BaseException:
         traceback.print_exc()
