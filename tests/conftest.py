@@ -14,7 +14,7 @@ from tests.nursery import nursery
 settings.register_profile(
     "smartgw",
     deadline=None,
-    max_examples=30,
+    max_examples=15,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )

@@ -210,7 +210,9 @@ def tracked(root: Path, end: str) -> list[Path]:
 
 
 def _first_words(path: Path) -> str:
-    docstring = ast.get_docstring(ast.parse(path.read_text())) or ""
+    # To parse the whole of each module would take seconds.
+    head = re.match(r'(?:#.*\n)*r?"""(?s:.*?)"""', path.read_text())
+    docstring = ast.get_docstring(ast.parse(head[0] if head else "")) or ""
     words = " ".join(docstring.partition("\n\n")[0].split())
     return re.sub(r" \((?:contract )?[\d., -]+(?:to [\d.]+)?(?:, [\d.]+)*\)", "", words).rstrip(".")
 

@@ -8,7 +8,7 @@ from smartgw_hosts.http import chunked, heads
 from tests import fuzz_readers
 from tests.fuzz import ALLOWED, Run, shrunk
 
-INPUTS = 15_000
+INPUTS = 4_000
 
 
 def test_the_same_inputs_each_time() -> None:

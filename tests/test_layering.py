@@ -13,7 +13,7 @@ import graphlib
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -209,15 +209,16 @@ def tree(path: Path) -> ast.Module:
 @functools.cache
 def imports(path: Path) -> frozenset[str]:
     """Return the full names of the modules that a file imports when it runs."""
-    return frozenset(name for node in _running(tree(path)) for name in _imported(node))
+    return frozenset(name for node in statements(path, _for_types) for name in _imported(node))
 
 
-def _running(node: ast.AST) -> Iterator[ast.AST]:
-    """Walk a tree without what is only there for the type checker."""
-    left = [node]
+def statements(path: Path, skip: Callable[[ast.AST], bool] = lambda _: False) -> Iterator[ast.AST]:
+    """Walk the statements of a file, which are few beside its expressions."""
+    left: list[ast.AST] = [tree(path)]
     for node in left:
         yield node
-        left += (child for child in ast.iter_child_nodes(node) if not _for_types(child))
+        for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+            left += (child for child in getattr(node, block, ()) if not skip(child))
 
 
 def _for_types(node: ast.AST) -> bool:
@@ -293,7 +294,7 @@ def test_imports_go_in_no_circle() -> None:
 
 def _named(path: Path) -> set[str]:
     """Return what a file names in imports, wherever they stand."""
-    return {name for node in ast.walk(tree(path)) for name in _imported(node)}
+    return {name for node in statements(path) for name in _imported(node)}
 
 
 def _folder(module: str) -> str:
@@ -406,7 +407,7 @@ def test_errors_that_are_named_exist() -> None:
     """House rule: a docstring says by its name what is raised."""
     errors = {name for name in vars(builtins) if name[0].isupper()}
     for path in SOURCES:
-        for node in ast.walk(tree(path)):
+        for node in statements(path):
             if isinstance(node, ast.ClassDef):
                 errors.add(node.name)
             elif isinstance(node, ast.Import | ast.ImportFrom):
@@ -432,14 +433,14 @@ def test_no_test_asserts_what_the_machine_decides() -> None:
     """
     wrong: dict[str, list[int]] = {}
     for path in SOURCES:
-        if path.name.startswith("test_") and (found := [*_at_most(tree(path))]):
+        if path.name.startswith("test_") and (found := [*_at_most(path)]):
             wrong[str(path.relative_to(REPO))] = found
     assert wrong == {}, "compare with something else of the same run, or count"
 
 
-def _at_most(test: ast.Module) -> Iterator[int]:
+def _at_most(path: Path) -> Iterator[int]:
     """Lines that assert that a moment is before another: `assert time.monotonic() - begun < 2`."""
-    for node in ast.walk(test):
+    for node in statements(path):
         if isinstance(node, ast.Assert):
             for compared in ast.walk(node.test):
                 if isinstance(compared, ast.Compare):

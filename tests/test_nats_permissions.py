@@ -66,17 +66,24 @@ def make_key(path: Path) -> str:
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout.strip()
 
 
+@pytest.fixture(scope="module")
+def users(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]]:
+    """The public key and the seed of each user."""
+    folder = tmp_path_factory.mktemp("users")
+    return {user: (make_key(folder / user), (folder / user).read_text()) for user in USERS}
+
+
 @pytest.fixture
-async def bus(tmp_path: Path) -> AsyncIterator[ClosedBus]:
+async def bus(tmp_path: Path, users: dict[str, tuple[str, str]]) -> AsyncIterator[ClosedBus]:
     text = EXAMPLE.read_text()
     keys = re.findall(r"\bU[A-Z2-7]{55}\b", text)
     assert len(keys) == len(USERS)
     for key, user in zip(keys, USERS, strict=True):
-        text = text.replace(key, make_key(tmp_path / user))
+        text = text.replace(key, users[user][0])
     text = re.sub(r"^listen:.*$", "", text, flags=re.MULTILINE)
     text = text.replace("/var/lib/nats", str(tmp_path / "jetstream"))
     async with Nats(text) as server:
-        yield ClosedBus(server.url, {user: (tmp_path / user).read_text() for user in USERS})
+        yield ClosedBus(server.url, {user: seed for user, (_, seed) in users.items()})
 
 
 def test_a_real_server_accepts_the_example() -> None:

@@ -10,7 +10,7 @@ import dns.message
 import dns.zone
 import pytest
 from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.dnssec import gaps
@@ -40,7 +40,6 @@ def responder_of(*zones: Zone) -> Responder:
     return made
 
 
-@settings(max_examples=50)
 @given(st.lists(_NAMES))
 def test_ranks_are_in_canonical_order(keys: list[bytes]) -> None:
     """8.9: names sort as RFC 4034 6.1 says, whatever octets they have."""

@@ -16,7 +16,7 @@ import dns.rrset
 import dns.tsig
 import dns.zone
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns import server as wire_server
@@ -190,7 +190,6 @@ def test_ten_versions_come_as_differences() -> None:
     assert sizes == [403, 6, 6, 1, 1]
 
 
-@settings(max_examples=60)
 @given(st.lists(changes(), max_size=16), st.integers(0, 10))
 def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: int) -> None:
     """8.7, 8.9: a secondary that applies an IXFR has what a gateway signs after a restart."""

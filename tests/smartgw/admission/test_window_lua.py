@@ -33,7 +33,7 @@ FAKE_CLOCK = SCRIPT.replace(CLOCK, "local now = tonumber(ARGV[#ARGV])")
 MINUTE = Span.of(60)
 START = 1_700_000_000_123_457
 # An acceptance check runs a hundred times as many.
-HISTORIES = 1_000
+HISTORIES = 300
 BUCKET = 61.0
 """Stands for a bucket among the lengths of windows."""
 

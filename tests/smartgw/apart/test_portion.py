@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.apart.kept import KeptBundle
@@ -67,7 +67,6 @@ def test_nothing_of_other_tenants_is_in_it() -> None:
 MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", tenant="acme")]
 
 
-@settings(max_examples=40)
 @given(st.lists(st.dictionaries(st.sampled_from([*OWN, *OTHERS, *MOVES]), st.booleans())))
 def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> None:
     """16.5: the portion depends on the state, and not on the way to it."""

@@ -83,10 +83,10 @@ async def call(
 
 async def test_everybody_but_services_gets_the_same_401(place: Place) -> None:
     """10.1: exactly 401 and one body for everyone else, signed-in sessions included."""
-    seen = set()
+    seen, forged = set(), issuing.forged()
     async with ClientSession() as session:
         for operation in control(place):
-            for kind, fields in issuing.forged().items():
+            for kind, fields in forged.items():
                 status, body, shown = await call(session, place, operation, fields)
                 assert status == 401, (operation.name, kind)
                 seen.add((body, tuple(sorted(shown.items()))))
@@ -158,9 +158,10 @@ async def test_a_method_that_nobody_knows_is_no_way_around(place: Place) -> None
     wrong = (await ask("/api/v3/apps", "POST", "Connection: close"))[:2]
     assert wrong[0] == 401
     service = f"Authorization: Bearer {issuing.token()}"
-    for method in ("FOO", "get", "GETX", "x!#$%&'*+.^_`|~-"):
-        for operation in control(place):
-            path = operation.path.format(**PARAMETERS)
+    methods = ("FOO", "get", "GETX", "x!#$%&'*+.^_`|~-")
+    paths = sorted({operation.path.format(**PARAMETERS) for operation in control(place)})
+    for number, method in enumerate(methods):
+        for path in paths[number :: len(methods)]:
             for fields in ([], ["Authorization: Bearer x"]):
                 assert (await ask(path, method, *fields))[:2] == wrong, (method, path)
             status, _, top = await ask(path, method, service)

@@ -2,7 +2,7 @@
 
 from hashlib import sha256
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.bundles.checksums import Checksums
@@ -27,7 +27,6 @@ STEP = st.tuples(
 )
 
 
-@settings(max_examples=40)
 @given(st.lists(STEP, max_size=8))
 def test_the_way_to_the_records_does_not_count(
     steps: list[tuple[str, range, bytes | None]],

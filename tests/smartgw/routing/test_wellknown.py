@@ -184,6 +184,8 @@ def test_every_character_that_hosts_read_as_another_is_known() -> None:
     names = ".well-known", "smartgw-challenge"
     for code in range(128, sys.maxunicode + 1):
         char = chr(code)
+        if unicodedata.category(char) in ("Cn", "Co"):
+            continue  # unassigned or private: it has no other form
         read = unicodedata.normalize("NFKC", char).casefold()
         means = char.isspace() or not read.strip(" .") or any(read in name for name in names)
         if means or any(sign in read for sign in "/\\;?#\0"):

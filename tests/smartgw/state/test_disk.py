@@ -200,9 +200,18 @@ def test_one_process_writes(folder: StateFolder[Contents]) -> None:
 
 
 WRITING = """
-import sys
+import os, sys
 from pathlib import Path
+from tests.servers import die_with
 from tests.smartgw.state.test_disk import HOSTS, hosts_in, write
+parent = os.getpid()
+while (start := os.read(0, 1)) and os.fork():
+    os.wait()
+    print("ended", flush=True)
+if not start:
+    sys.exit()
+die_with(parent)
+print(os.getpid(), flush=True)
 folder = hosts_in(Path(sys.argv[1]))
 print(folder.load() is not None, flush=True)
 write(folder, HOSTS * 100, 1000.0)
@@ -210,27 +219,29 @@ print("written", flush=True)
 while True:
     write(folder, HOSTS * 100, 1000.0)
 """
+"""Starts a writer for each byte that it reads, as a fork: the imports take a second."""
 
 
 def test_killed_while_it_writes(tmp_path: Path) -> None:
     """11.2: Killed at any moment of a write, the next start finds a whole snapshot."""
     root = Path(__file__).parents[3]
     generation = 0
-    for number in range(5):
-        process = subprocess.Popen(
-            [sys.executable, "-c", WRITING, str(tmp_path / "s")], cwd=root, stdout=subprocess.PIPE
-        )
-        assert process.stdout is not None
-        assert process.stdout.readline().strip() == (b"True" if number else b"False")
-        assert process.stdout.readline() == b"written\n"
-        time.sleep(0.013 * number)
-        process.send_signal(signal.SIGKILL)
-        process.wait()
-        process.stdout.close()
-        contents = hosts_in(tmp_path / "s").load()
-        assert contents is not None
-        assert contents.generation > generation
-        generation = contents.generation
+    command, pipe = [sys.executable, "-c", WRITING, str(tmp_path / "s")], subprocess.PIPE
+    with subprocess.Popen(command, bufsize=0, cwd=root, stdin=pipe, stdout=pipe) as starter:
+        assert starter.stdin is not None
+        assert starter.stdout is not None
+        for number in range(5):
+            starter.stdin.write(b".")
+            writer = int(starter.stdout.readline())
+            said = [starter.stdout.readline(), starter.stdout.readline()]
+            time.sleep(0.013 * number)
+            os.kill(writer, signal.SIGKILL)
+            assert said == [b"True\n" if number else b"False\n", b"written\n"]
+            assert starter.stdout.readline() == b"ended\n"
+            contents = hosts_in(tmp_path / "s").load()
+            assert contents is not None
+            assert contents.generation > generation
+            generation = contents.generation
 
 
 def test_not_written_by_others(folder: StateFolder[Contents]) -> None:
