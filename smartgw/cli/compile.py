@@ -22,7 +22,7 @@ The wheels of a release come compiled. A clone needs mypy, setuptools and a C co
   apt-get install -y gcc && pip install '.[native]'
 
 examples:
-  smartgw compile               about a minute, once for each version
+  smartgw compile               a minute or two, once for each version
   smartgw compile --check       say whether the compiled data path is in use; exit code 1: it is not
   SMARTGW_NATIVE=off smartgw serve --config smartgw.toml     run the Python source all the same
 """
