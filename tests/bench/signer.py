@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, cast
 
 import uvloop
@@ -168,6 +169,8 @@ class Signer(asyncio.Protocol):
 
 # How long a first announcement may go unheard before it is said again.
 _UNHEARD = 2.0
+_APPS_AT_ONCE = 10_000
+"""With many more a gateway falls behind and loses messages, which only real hosts repeat."""
 
 
 class Crowd:
@@ -192,8 +195,9 @@ class Crowd:
     async def announce(self) -> None:
         """Announce all and wait until the gateway routes to all. Raises RuntimeError."""
         healthy, announced, progress = 0, 0, time.monotonic()
+        at_once = min(AT_ONCE, int(_APPS_AT_ONCE / fmean(map(len, self._plan.apps))))
         while healthy < len(self._identities):
-            most = min(healthy + AT_ONCE, len(self._identities))
+            most = min(healthy + at_once, len(self._identities))
             while announced < most and self._publish(announced):
                 announced += 1
             await asyncio.sleep(0.1)
