@@ -71,6 +71,8 @@ MODULES = (
     "smartgw.transport.downstream.http2_server",
     "smartgw.transport.downstream.https",
     "smartgw.transport.downstream.tls_server",
+    "smartgw.transport.tls",
+    "smartgw.transport.upstream.tls_client",
     "smartgw.proxy.https",
     "smartgw.transport.exchange",
     "smartgw.transport.forwarded",

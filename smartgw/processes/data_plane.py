@@ -5,7 +5,6 @@ The gateway controls it directly (`app.py`), or over a channel (`worker.py`).
 
 import asyncio
 import socket
-import ssl
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -47,6 +46,7 @@ from smartgw.state.desired import Desired
 from smartgw.state.vault import make_vault
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.downstream.http1_server import Http1Downstream
+from smartgw.transport.downstream.links import LinkServer
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.proxy_protocol import Make, ProxyPreface
 from smartgw.transport.timeouts import Deadlines
@@ -133,7 +133,6 @@ class LocalDataPlane:
         self._proxy.filters.catalogues.identity = self._identity or own_identity(settings)
         self._ring: Keyring | None = None
         self.links = self._router.peers = PeerLinks(self.pools)
-        self._tls: ssl.SSLContext | None = None
         self._https = self._make_https(settings) if settings.listen.https else None
         self._tracer = self._make_tracer(settings) if settings.traces.url else None
         self._whereabouts = GatewayResolver(
@@ -202,10 +201,8 @@ class LocalDataPlane:
         await listening.listen(self._sockets(TRUSTED), self._from_inside)
         links = self._sockets(LINKS)
         if links and self._identity is not None:
-            if self._tls is None:
-                self._tls = certificate.receiving(self._identity, self._cluster)
-            # Who marks nothing is a client there as well.
-            await listening.listen(links, lambda: Http1Downstream(listening, b"https"), self._tls)
+            context = certificate.receiving(self._identity, self._cluster)
+            await listening.listen(links, LinkServer(listening, context).protocol)
 
     def _make_https(self, settings: Settings) -> "Https":
         # Late, for it takes memory that others need not spend.

@@ -1,7 +1,7 @@
 """Relays the bytes of an upgraded connection, with back-pressure and half-close (contract 3.6).
 
-Each direction ends separately, except over TLS, where asyncio has no half-close. The relay ends
-with its second direction, with a broken connection, or after its idle timeout.
+Each direction ends separately. The relay ends with its second direction, with a broken connection,
+or after its idle timeout.
 """
 
 import asyncio

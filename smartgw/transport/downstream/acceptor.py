@@ -10,12 +10,9 @@ queue up, a socket is watched through several descriptors.
 import asyncio
 import contextlib
 import socket
-import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from smartgw import descriptors
-from smartgw.transport.downstream.handshakes import TlsServer
 from smartgw.transport.sockets import unaccepted
 
 _BACKLOG = 4_096
@@ -40,8 +37,6 @@ def nearly_full(held: int, most: int) -> bool:
 class _Endpoint:
     socket: socket.socket
     make: Callable[[], asyncio.Protocol]
-    tls: ssl.SSLContext | None
-    handshake_seconds: float
 
 
 class Acceptor:
@@ -50,7 +45,7 @@ class Acceptor:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._endpoints: list[_Endpoint] = []
-        self._servers: list[asyncio.Server | TlsServer] = []
+        self._servers: list[asyncio.Server] = []
         self._returning: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._batches: dict[_Endpoint, asyncio.Task[None]] = {}
 
@@ -60,15 +55,11 @@ class Acceptor:
         return bool(self._endpoints)
 
     async def add(
-        self,
-        sockets: Iterable[socket.socket],
-        make: Callable[[], asyncio.Protocol],
-        tls: ssl.SSLContext | None,
-        handshake_seconds: float,
+        self, sockets: Iterable[socket.socket], make: Callable[[], asyncio.Protocol]
     ) -> None:
         """Accept on these sockets too. `make` returns the protocol of each connection."""
         for sock in sockets:
-            endpoint = _Endpoint(sock, make, tls, handshake_seconds)
+            endpoint = _Endpoint(sock, make)
             self._endpoints.append(endpoint)
             if self._returning is None:
                 self._servers.append(await self._accept(endpoint))
@@ -93,12 +84,11 @@ class Acceptor:
             return
         for endpoint in self._endpoints:
             running = self._batches.get(endpoint)
-            free = endpoint.tls is None and (running is None or running.done())
-            if free and unaccepted(endpoint.socket) >= BATCH:
+            if (running is None or running.done()) and unaccepted(endpoint.socket) >= BATCH:
                 self._batches[endpoint] = self._loop.create_task(self._accept_batches(endpoint))
 
     async def _accept_batches(self, endpoint: _Endpoint) -> None:
-        more: list[asyncio.Server | TlsServer] = []
+        more: list[asyncio.Server] = []
         try:
             with contextlib.suppress(OSError):  # no descriptor is free
                 while len(more) < BATCH - 1:
@@ -124,21 +114,13 @@ class Acceptor:
         else:
             self._returning = None
 
-    async def _accept(self, endpoint: _Endpoint) -> asyncio.Server | TlsServer:
+    async def _accept(self, endpoint: _Endpoint) -> asyncio.Server:
         sock = endpoint.socket.dup()
         try:
-            server: asyncio.Server | TlsServer
-            if endpoint.tls is None:
-                server = await self._loop.create_server(endpoint.make, sock=sock, backlog=_BACKLOG)
-            else:
-                most = descriptors.auxiliary()
-                server = TlsServer(
-                    endpoint.make, sock, endpoint.tls, endpoint.handshake_seconds, most
-                )
+            return await self._loop.create_server(endpoint.make, sock=sock, backlog=_BACKLOG)
         except BaseException:
             sock.close()
             raise
-        return server
 
     def _shut(self) -> None:
         for task in self._batches.values():

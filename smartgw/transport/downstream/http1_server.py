@@ -20,6 +20,7 @@ from smartgw.transport.exchange import (
 from smartgw.transport.headers import LINK, add_hsts, noted, switch_head, without_mark
 from smartgw.transport.sockets import has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
+from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import (
     CHUNKED,
@@ -103,7 +104,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self._handler.flush_queue,
-            buffered=self.client_address.certificate is not None,
+            buffered=isinstance(transport, TlsLayer),
         )
         listening = self._listening
         if not self.client_address.connected(transport):

@@ -19,6 +19,7 @@ from smartgw.transport.http2_fields import plain_fields, read_request, response_
 from smartgw.transport.http2_frames import ReceivedFrames
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
+from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_roles import Http2ServerSession
 from smartgw_hosts.http.http2_session import INTERNAL_ERROR, SessionStream, StreamTransport
@@ -80,7 +81,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self.handler.flush_queue,
-            buffered=self.client_address.certificate is not None,
+            buffered=isinstance(transport, TlsLayer),
         )
         self._await_head(True)
         if not self.client_address.connected(transport):

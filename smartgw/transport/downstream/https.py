@@ -17,7 +17,7 @@ class HttpsServer:
 
     def __init__(self, listening: Listener, certificates: ServerCertificates) -> None:
         self.hsts: int | None = None
-        self._certificates = certificates
+        self._accept = certificates.accept
         self._handshakes = Handshakes(listening)
 
     def protocol(
@@ -36,4 +36,4 @@ class HttpsServer:
             spoken.client_address.hsts = self.hsts
             return spoken
 
-        return TlsTransport(self._handshakes, self._certificates, speak, client)
+        return TlsTransport(self._handshakes, self._accept, speak, client)

@@ -6,7 +6,6 @@ It also keeps the set of open connections, to close them when the gateway stops.
 import asyncio
 import logging
 import socket
-import ssl
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Protocol
 
@@ -106,10 +105,7 @@ class Listener:
         self.unread.limit = _MAX_UNREAD if most is None else min(_MAX_UNREAD, most // 2)
 
     async def listen(
-        self,
-        sockets: Iterable[socket.socket],
-        make: Callable[[], asyncio.Protocol],
-        tls: ssl.SSLContext | None = None,
+        self, sockets: Iterable[socket.socket], make: Callable[[], asyncio.Protocol]
     ) -> None:
         """Accept on bound sockets, without closing them later.
 
@@ -118,7 +114,7 @@ class Listener:
         """
         if self._timer is None:
             self._look()
-        await self._acceptor.add(sockets, make, tls, self.deadlines.head)
+        await self._acceptor.add(sockets, make)
 
     def follow(self, ring: Keyring) -> None:
         """Replace the keys of the clusters. Peer connections of removed clusters end (4.5)."""

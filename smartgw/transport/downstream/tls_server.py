@@ -1,41 +1,24 @@
-"""TLS for client connections, based on `ssl.SSLObject`.
+"""The TLS handshakes of clients and of peers' gateways.
 
-An idle connection needs half the memory of asyncio's TLS. Handshakes are limited and scheduled, so
-a flood of them does not delay requests.
+They are limited and scheduled, so a flood of them does not delay requests.
 """
 
 import asyncio
-import contextlib
 import ssl
-import time
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from smartgw.admission.sharing import holder_of, may_have_more
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import address_of
-from smartgw.transport.downstream.certificates import ServerCertificates, ServerTls
+from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.key_exchange import has_hello
 from smartgw.transport.downstream.listener import Listener
-from smartgw_hosts.http.writer import BufferedWriter
+from smartgw.transport.tls import TlsLayer, at_once
 
 MOST_HANDSHAKES: Final = 500
 """Maximum number of unfinished handshakes in a process, 50 KiB each."""
-_RECORD: Final = 16_384
-"""Maximum size of a TLS record. A MemoryBIO never shrinks."""
 _MAX_WAITING: Final = 65_536
-_SHORT_RECORD: Final = b"\x17\x03\x03\x00"
-"""Start of a record with less than 256 bytes (RFC 8446 5.2)."""
-# Limits for short records without data. Each can be a KeyUpdate, which costs as much as a hundred
-# times its size of data.
-_MOST_SILENT: Final = 16
-_SLICE: Final = 1_024
-_FIRST_PARTS: Final = 32
-"""So many times a connection's large reads are decrypted a record's size at a time. By then a flood
-has ended it, and the rest of the read has cost nothing."""
-_SECONDS: Final = 0.000_5
-"""After so much decryption the rest of a read waits for the next event loop iteration. Small
-records and new keys cost up to a hundred times as much as other bytes."""
 _ANSWERED: Final = "+"
 """Marks the turns of clients that have answered, which do not wait behind half handshakes."""
 
@@ -113,74 +96,42 @@ class Handshakes:
             del self._by_holder[connection.holder]
 
 
-class TlsTransport(asyncio.Protocol):
-    """Connects a socket's transport to the protocol above TLS, for which it is the
-    asyncio.Transport.
+class TlsTransport(TlsLayer):
+    """The TLS of a client or of a peer's gateway.
 
     Args:
+        accept: called with the first data of the client; see `ServerCertificates.accept`.
         make: called after the handshake; returns the protocol above TLS.
         client: the address that a trusted load balancer reported. None: use the socket's.
     """
 
-    __slots__ = (
-        "_above",
-        "_certificates",
-        "_ended",
-        "_half_open",
-        "_handshakes",
-        "_hello",
-        "_incoming",
-        "_make",
-        "_outgoing",
-        "_parts",
-        "_paused",
-        "_shut",
-        "_tls",
-        "_unread",
-        "deadline",
-        "holder",
-        "transport",
-    )
-
-    transport: BufferedWriter
+    __slots__ = ("_accept", "_handshakes", "_hello", "_make", "deadline", "holder")
 
     def __init__(
         self,
         handshakes: Handshakes,
-        certificates: ServerCertificates,
+        accept: Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls],
         make: Callable[[ServerTls], asyncio.Protocol],
         client: str | None,
     ) -> None:
+        super().__init__(handshakes.loop, handshakes.flush_queue)
         self._handshakes = handshakes
+        self._accept = accept
         self._make: Callable[[ServerTls], asyncio.Protocol] | None = make
-        self._above: asyncio.Protocol | None = None
-        self._certificates = certificates
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        self._tls: ServerTls | None = None
         self._hello = b""
-        self._ended = self._half_open = self._shut = self._paused = False
-        self._parts = _FIRST_PARTS
-        self._unread: memoryview | None = None
         self.holder = client or ""
         self.deadline = 0.0
 
-    # ---- the socket's side ----
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = BufferedWriter(
-            cast("asyncio.Transport", transport), self._handshakes.flush_queue
-        )
+        super().connection_made(transport)
         self.holder = holder_of(self.holder or address_of(transport))
         self._handshakes.begin(self)
 
-    def data_received(self, data: bytes) -> None:
-        if self._above is not None:
-            if len(data) > 2 * _RECORD and self._parts > 0:
-                self._put_off(data[_RECORD:])
-                data = data[:_RECORD]
-            self._decrypt(data)
-            return
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._handshakes.leave(self)
+        super().connection_lost(exc)
+
+    def _shake_hands(self, data: bytes) -> None:
         self._hello += data
         if len(self._hello) > _MAX_WAITING:
             # With its last word of the handshake a client may send as much as it likes.
@@ -193,13 +144,13 @@ class TlsTransport(asyncio.Protocol):
         data, self._hello = self._hello, b""
         if len(data) > _MAX_WAITING:
             self.transport.resume_reading()
-        size = _at_once(data)
+        size = at_once(data)
         self._incoming.write(data[:size])
         rest = data[size:]
-        tls = self._tls
-        if tls is None:
+        if self._tls is None:
             # Only now: hundreds may be accepted in one turn of the loop.
-            tls = self._tls = self._certificates.accept(data, self._incoming, self._outgoing)
+            self._tls = self._accept(data, self._incoming, self._outgoing)
+        tls = cast("ServerTls", self._tls)
         try:
             tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -219,197 +170,8 @@ class TlsTransport(asyncio.Protocol):
         self._handshakes.finish(self)
         make, self._make = self._make, None  # half a KiB that an idle connection need not hold
         assert make is not None
-        above = self._above = make(tls)
-        above.connection_made(cast("asyncio.BaseTransport", self))
-        self._decrypt(rest)
-
-    def _put_off(self, rest: bytes) -> None:
-        """Keep data for `_read_on`, before all that is kept already."""
-        if self._unread is None:
-            self.transport.pause_reading()
-            self._handshakes.loop.call_soon(self._read_on)
-        else:
-            rest += self._unread
-        self._unread = memoryview(rest)
-
-    def _read_on(self) -> None:
-        """Decrypt the next part of a large read. The socket is not read before the last one."""
-        unread = self._unread
-        if unread is None or self._paused or self.transport.is_closing():
-            return
-        self._parts -= 1
-        size = _RECORD if self._parts > 0 else len(unread)
-        if len(unread) > size:
-            self._unread = unread[size:]
-            self._handshakes.loop.call_soon(self._read_on)
-        else:
-            self._unread = None
-            self.transport.resume_reading()
-        try:
-            self._decrypt(bytes(unread[:size]))
-        except Exception:
-            self.transport.abort()  # as the event loop does for `data_received`
-            raise
-
-    def _decrypt(self, data: bytes) -> None:
-        if self._ended:
-            return  # nothing after close_notify counts (RFC 8446 6.1)
-        size = _at_once(data)
-        if len(data) <= size:
-            self._incoming.write(data)
-            parts = self._records()
-        else:
-            parts = []
-            until = time.perf_counter() + _SECONDS
-            for start in range(0, len(data), size):
-                if start and time.perf_counter() > until:
-                    self._put_off(data[start:])
-                    break
-                some = data[start : start + size]
-                self._incoming.write(some)
-                found = self._records()
-                parts += found
-                if some.count(_SHORT_RECORD) > len(found) + _MOST_SILENT:
-                    self.transport.abort()
-                    return
-        if self._outgoing.pending:
-            self._flush()
-        above = self._above
-        if parts and above is not None:
-            above.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
-        if self._ended and not self._half_open and not self._tell_end():
-            self.close()
-
-    def _records(self) -> list[bytes]:
-        """Return the decrypted data of all complete records."""
-        tls, incoming = self._tls, self._incoming
-        assert tls is not None
-        parts: list[bytes] = []
-        try:
-            while not self._ended and incoming.pending:
-                part = tls.read(_RECORD)  # a whole record, so none of it stays behind
-                if part:
-                    parts.append(part)
-                else:
-                    self._ended = True  # by close_notify
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLError:
-            # What came before is authentic; nothing after it is.
-            self.transport.abort()
-        return parts
-
-    def eof_received(self) -> bool:
-        """Handle the end of the connection.
-
-        Many clients omit close_notify, which is safe because HTTP messages have lengths.
-        """
-        if self._ended:
-            return self._half_open
-        self._ended = True
-        return self._tell_end()
-
-    def _tell_end(self) -> bool:
-        """Report the end to the protocol above. Return whether it still has data to send."""
-        above = self._above
-        self._half_open = above is not None and bool(above.eof_received())
-        return self._half_open
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._handshakes.leave(self)
-        self._unread = None
-        above, self._above = self._above, None
-        if above is not None:
-            above.connection_lost(exc)
-
-    def pause_writing(self) -> None:
-        if self._above is not None:
-            self._above.pause_writing()
-
-    def resume_writing(self) -> None:
-        if self._above is not None:
-            self._above.resume_writing()
+        self._begin(make(tls), rest)
 
     def expire(self, now: float) -> None:
         """Close the connection, because the handshake took too long."""
         self._handshakes.fail(self, HandshakeFault.TIMEOUT)
-
-    def _flush(self) -> None:
-        data = self._outgoing.read()
-        if data and not self.transport.is_closing():
-            self.transport.write(data)
-
-    # ---- the protocol's side: an asyncio.Transport ----
-
-    def write(self, data: bytes) -> None:
-        if self._shut or self.transport.is_closing():
-            return
-        tls, outgoing = self._tls, self._outgoing
-        assert tls is not None
-        if len(data) <= _RECORD:
-            tls.write(data)
-            self.transport.post(outgoing.read())
-            return
-        records = []
-        view = memoryview(data)
-        for start in range(0, len(data), _RECORD):
-            tls.write(view[start : start + _RECORD])
-            records.append(outgoing.read())
-        self.transport.write(b"".join(records))
-
-    def writelines(self, data: tuple[bytes, ...]) -> None:
-        self.write(b"".join(data))
-
-    def can_write_eof(self) -> bool:
-        return True
-
-    def write_eof(self) -> None:
-        """Send close_notify. Data from the client is still read."""
-        tls = self._tls
-        if tls is not None and not self._shut and not self.transport.is_closing():
-            self._shut = True
-            with contextlib.suppress(ssl.SSLError):  # it would have to wait for the client's
-                tls.unwrap()
-            # With the end of the response, if that is not written yet.
-            self.transport.post(self._outgoing.read())
-
-    def close(self) -> None:
-        self.write_eof()
-        self.transport.close()
-
-    def abort(self) -> None:
-        self.transport.abort()
-
-    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._above = cast("asyncio.Protocol", protocol)
-
-    def is_closing(self) -> bool:
-        return self.transport.is_closing()
-
-    def pause_reading(self) -> None:
-        self._paused = True
-        self.transport.pause_reading()
-
-    def resume_reading(self) -> None:
-        paused, self._paused = self._paused, False
-        if self._unread is None:
-            self.transport.resume_reading()
-        elif paused:
-            self._handshakes.loop.call_soon(self._read_on)
-
-    def get_write_buffer_size(self) -> int:
-        return self.transport.get_write_buffer_size()
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        if name == "ssl_object":
-            return self._tls
-        if name == "sslcontext":
-            return None if self._tls is None else self._tls.context
-        return self.transport.get_extra_info(name, default)
-
-
-def _at_once(data: bytes) -> int:
-    """Return how many bytes OpenSSL may process before their result is checked."""
-    if len(data) <= _SLICE or data.count(_SHORT_RECORD) <= _MOST_SILENT:
-        return 2 * _RECORD
-    return _SLICE

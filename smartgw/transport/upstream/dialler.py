@@ -14,7 +14,7 @@ import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from smartgw import descriptors
 from smartgw.exhaustion import exhausted
@@ -29,6 +29,7 @@ from smartgw.transport.headers import (
 )
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.http1_client import Marking, Opening, UpstreamConnection
+from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import Bounds, FieldNames
 from smartgw_hosts.ownership.clusters import Gateway
 from smartgw_hosts.protocol.addresses import (
@@ -200,13 +201,8 @@ class Dialler:
         """
 
         async def connect(ip: str, proven: Proven) -> UpstreamConnection:
-            _, connection = await self._loop.create_connection(
-                lambda: self._connection(self._peer_names, opening, proven, marking),
-                ip,
-                gateway.port,
-                ssl=tls,
-                server_hostname=None if tls is None else gateway.host,
-            )
+            connection = self._connection(self._peer_names, opening, proven, marking)
+            await self._open(connection, ip, gateway.port, tls, gateway.host)
             return connection
 
         return await self._dial_name(gateway.host, "", self.peers, list, connect, prove=True)
@@ -223,14 +219,9 @@ class Dialler:
 
         async def connect(ip: str, proven: Proven) -> UpstreamConnection:
             tls = self.tls_for_urls(pinned) if url.https else None
+            connection = self._connection(self._host_names, None, proven)
             try:
-                transport, connection = await self._loop.create_connection(
-                    lambda: self._connection(self._host_names, None, proven),
-                    ip,
-                    url.port,
-                    ssl=tls,
-                    server_hostname=None if tls is None else url.host,
-                )
+                transport = await self._open(connection, ip, url.port, tls, url.host)
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
             self._refuse_own(transport, url.port)
@@ -382,15 +373,26 @@ class Dialler:
         self, address: Address, ip: str, opening: Opening | None, proven: Proven
     ) -> UpstreamConnection:
         tls = self._tls_context() if address.scheme == "https" else None
-        transport, connection = await self._loop.create_connection(
-            lambda: self._connection(self._host_names, opening, proven),
-            ip,
-            address.port,
-            ssl=tls,
-            server_hostname=None if tls is None else address.host,
-        )
+        connection = self._connection(self._host_names, opening, proven)
+        transport = await self._open(connection, ip, address.port, tls, address.host)
         self._refuse_own(transport, address.port)
         return connection
+
+    async def _open(
+        self, protocol: asyncio.Protocol, ip: str, port: int, tls: ssl.SSLContext | None, name: str
+    ) -> asyncio.Transport:
+        """Connect a protocol. `name` is the server's, for TLS. Raises OSError, also for TLS."""
+        if tls is None:
+            return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
+        client = TlsClient(self._loop, self.handler.flush_queue, tls, name, protocol)
+        transport, _ = await self._loop.create_connection(lambda: client, ip, port)
+        try:
+            if (error := await client.outcome) is not None:
+                raise error
+        except BaseException:
+            transport.abort()
+            raise
+        return cast("asyncio.Transport", client)
 
     def _challenge(self, host_id: str, address: str, key: PublicKey) -> Challenge:
         return Challenge(

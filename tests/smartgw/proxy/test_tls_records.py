@@ -47,7 +47,7 @@ class Ends:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.load_cert_chain(files["certificate"], files["key"])
 
-        def accept(_: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Watched:
+        def accept(_: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Any:
             self.tls = Watched(server.wrap_bio(incoming, outgoing, True), incoming, outgoing)
             return self.tls
 
@@ -60,8 +60,7 @@ class Ends:
         )
         self.soon: list[Any] = []
         self.handshakes = Mock(loop=SimpleNamespace(call_soon=self.soon.append))
-        certificates: Any = SimpleNamespace(accept=accept)
-        self.transport = TlsTransport(self.handshakes, certificates, lambda _: self.above, None)
+        self.transport = TlsTransport(self.handshakes, accept, lambda _: self.above, None)
         self.transport.connection_made(self.socket)
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.client = trusting().wrap_bio(
