@@ -33,6 +33,11 @@ CHECKS = (
     ),
     Check("demo-ready", "The demo of one cluster is READY in under 5 s.", drill("ready")),
     Check(
+        "compile-cost",
+        "`smartgw compile` takes at most a quarter of the CPU time and memory of commit 9c40375.",
+        drill("compile_cost"),
+    ),
+    Check(
         "discovery",
         "Every bad bus message, key and address of the case files is refused for its reason.",
         pytest(

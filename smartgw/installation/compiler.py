@@ -18,14 +18,18 @@ from pathlib import Path
 from smartgw import native
 from smartgw.scratch import ScratchFolder
 
-_BUILD = """
-import os, sys
+_BUILD = r"""
+import os, re, sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from mypyc.build import mypycify
 from setuptools import setup
 from distutils.ccompiler import CCompiler  # setuptools' own
 
-DIRECT_CALLS = "-fvisibility=hidden", "-fno-plt"
+OPTIONS = "-fvisibility=hidden", "-fno-plt", "-Wno-attributes"
+GLUE = re.compile(
+    r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*CPyPy_\w+)\(.*\{$"
+    r"|(int CPyExec_\w+|\w+_[gs]et_\w+)\(.*\)$)", re.MULTILINE)
 
 def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debug=0,
             extra_preargs=None, extra_postargs=None, depends=None):
@@ -34,7 +38,7 @@ def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debu
     arguments = self._get_cc_args(options, debug, extra_preargs)
     if len(sources) > 1:
         # Each module begins with these two headers, which took a quarter of gcc's time.
-        self._compile(f"build/__native_{name}.h.gch", f"build/__native_internal_{name}.h", ".h",
+        self._compile(f"{header}.gch", f"build/__native_internal_{name}.h", ".h",
                       arguments, last, options)
     # The largest first, so that no core is left with one at the end.
     files = sorted(build.items(), key=lambda item: -os.path.getsize(item[1][0]))
@@ -48,16 +52,23 @@ def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debu
 
 CCompiler.compile = compile
 out, name, *files = sys.argv[1:]
-extensions = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
-                      group_name=name, multi_file=True)
-for extension in extensions:
-    extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
-setup(name=name, ext_modules=extensions, packages=[], py_modules=[],
+header = f"build/__native_{name}.h"
+library, *stubs = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
+                           group_name=name, multi_file=True)
+for source in Path("build").glob("__native_*.c"):
+    source.write_text(GLUE.sub('__attribute__((optimize("O0"))) ', source.read_text()))
+library.extra_compile_args = [*library.extra_compile_args, *OPTIONS]
+for stub in stubs:
+    # Only for Python.h, which is compiled there already.
+    stub.extra_compile_args = [*library.extra_compile_args, "-include", header]
+    stub.include_dirs = library.include_dirs
+setup(name=name, ext_modules=[library, *stubs], packages=[], py_modules=[],
       script_args=["-q", "build_ext", "--build-lib", out, "--build-temp", "objects"])
 """
 """A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
-fast as with -O2, measured, and made in three quarters of the time. `DIRECT_CALLS` spares the calls
-between modules the dynamic linker's tables."""
+fast as with -O2, measured, and made in three quarters of the time. `OPTIONS` spare the calls
+between modules the dynamic linker's tables. `GLUE` runs at an import, or for callers in Python.
+Not to optimise it saves a sixth of the time."""
 
 _MYPY = """\
 [mypy]
