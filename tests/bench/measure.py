@@ -8,7 +8,7 @@ import contextlib
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -27,6 +27,7 @@ _WARM_ROUNDS = 5
 _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
 _SLICE, _BETWEEN_SLICES = 0.05, 0.004
+_REST = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,15 +134,17 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
     Return the CPU µs of a request, and the number of errors. Raises LoadFailed.
 
     The speed of a shared machine changes by a half within seconds. In slices, all meet the same
-    changes. The pauses spoil rates and latencies, so `take` measures those.
+    changes. The pauses spoil rates and latencies, so `take` measures those. What a proxy uses at
+    rest counts for its own slices only, or a figure would rise with the number of turns.
     """
     duration = math.ceil(seconds * len(turns))
     spent = dict.fromkeys(turns, 0.0)
+    resting = _cores_at_rest({turn.running for turn in turns})
     last: dict[Running, tuple[Turn, float]] = {}
 
     def hand_over(turn: Turn) -> None:
         """Charge a proxy's work to its last turn: that includes what it does after a slice."""
-        used = proc.cpu_seconds(proc.tree(turn.running.pid))
+        used = _cpu_seconds(turn.running) - resting[turn.running] * time.monotonic()
         before, since = last.get(turn.running, (turn, used))
         spent[before] += used - since
         last[turn.running] = turn, used
@@ -155,6 +158,7 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
                     started = Load(turn.case, turn.port, duration, turn.script)
                     loads[turn] = stack.enter_context(started)
                 loads[turn].work_for(_SLICE)
+                spent[turn] += resting[turn.running] * _SLICE
                 time.sleep(_BETWEEN_SLICES)
         time.sleep(FLUSH_INTERVAL)
         for turn in turns:
@@ -165,6 +169,18 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
         turn: (spent[turn] * 1e6 / max(1, result.requests), result.errors)
         for turn, result in results.items()
     }
+
+
+def _cores_at_rest(proxies: Collection[Running]) -> dict[Running, float]:
+    """Return the share of a core that each proxy uses without requests, for its timers."""
+    time.sleep(2 * FLUSH_INTERVAL)
+    before = {running: _cpu_seconds(running) for running in proxies}
+    time.sleep(_REST)
+    return {running: (_cpu_seconds(running) - before[running]) / _REST for running in proxies}
+
+
+def _cpu_seconds(running: Running) -> float:
+    return proc.cpu_seconds(proc.tree(running.pid))
 
 
 def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list[Row]:
