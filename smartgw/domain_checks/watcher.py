@@ -26,6 +26,7 @@ from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.domain_records import MAX_SEEN, DomainClaim, DomainProber, Look, domain_key
 from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable
 from smartgw.state.records import app_key
+from smartgw.state.tenants.ownership import suspended_holder
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 
@@ -382,6 +383,11 @@ class DomainWatcher:
             record = self._with(before, seen, now)
             verdict = verdict_of((one.finding.verdict for _, one in record.looks), self._quorum())
             wants = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
+            if wants and suspended_holder(self._durable.desired, before) not in (
+                None,
+                claim.app_id,
+            ):
+                held = True  # else a claim from before the suspension would get round it (16.16)
             try:
                 held = held or (wants and await self.held(before, seen.proof))
             except Conflict:

@@ -11,12 +11,15 @@ from smartgw.api.rights import check_deployments, unknown
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.changes.references import apps_named
 from smartgw.changes.refusals import HasFile, missing_plugin
+from smartgw.domains.life import OVER
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
+from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangeRefused, NameTaken, authorship
 from smartgw.state.records import App, app_key, app_of_key, subject_of
 from smartgw.state.rule_records import RulesHead, rules_key
 from smartgw.state.tenants.entitlements import NotEntitled, check_hostnames, rules_in
+from smartgw.state.tenants.ownership import suspended_holder
 from smartgw.tenants.records import Tenant, tenant_key
 
 
@@ -54,6 +57,8 @@ class SelfService:
                     raise unknown("app", record.app_id)
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
+            elif isinstance(record, DomainClaim):
+                _check_domain(desired, record)
         _check_deletions(after, change)
         # An app without a record is the default tenant's.
         if names and not by.rights.sees(DEFAULT_TENANT):
@@ -84,6 +89,14 @@ def _check_suspension(before: object, after: object) -> None:
     ):
         if isinstance(app, App) and app.state is AppState.SUSPENDED:
             raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+
+
+def _check_domain(desired: Desired, claim: DomainClaim) -> None:
+    """A suspended app keeps its domains, and the other apps of its tenant cannot claim them."""
+    holder = suspended_holder(desired, claim)
+    if holder is not None and (claim.state in OVER) == (claim.app_id == holder):
+        message = f"app {holder} is suspended; only the platform can take {claim.domain} from it"
+        raise NotAllowed("not_allowed", message)
 
 
 def _check_deletions(after: Desired, change: StateChange) -> None:

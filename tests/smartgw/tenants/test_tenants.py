@@ -215,6 +215,37 @@ def test_only_the_platform_ends_a_suspension(platform: Platform) -> None:
     assert platform.done("PUT", "apps/spam", {}, ACME)["state"] == "active"
 
 
+def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
+    """16.16: neither `from`, a release nor a new proof moves them to another app of its tenant."""
+    zone, domain = "dns/zones/example.org", "*.scam.example.org"
+    old, new = (f"apps/{app}/domains/{domain}" for app in ("scam", "twin"))
+
+    def prove(claim: dict[str, Any]) -> None:
+        (txt,) = (one for one in claim["expected"] if one["proof"] == "txt")
+        record = {"ttl": 60, "rdata": [json.dumps(txt["value"])]}
+        platform.done("PUT", f"{zone}/rrsets/{txt['name']}./TXT", record)
+
+    platform.done("PUT", zone, {"nameservers": ["ns1.example.org."]})
+    platform.done("POST", "changes", {"apps": {"scam": {}, "twin": {}}}, ACME)
+    prove(platform.done("PUT", old, {}, ACME))
+    assert platform.done("POST", f"{old}/check", token=ACME)["served"]
+    spare = platform.done("PUT", new, {}, ACME)
+    platform.done("PUT", "apps/scam", {"tenant": "acme", "state": "suspended"})
+    prove(spare)
+    assert platform.done("POST", f"{new}/check")["state"] == "proven"
+    for method, path, body in (
+        ("PUT", new, {}),
+        ("PUT", new, {"from": "scam"}),
+        ("PUT", new.replace("*", "www"), {}),
+        ("DELETE", old, None),
+        ("DELETE", "apps/scam", None),
+    ):
+        assert platform.call(method, path, body, ACME).outcome == (403, "not_allowed"), path
+    assert platform.done("GET", old)["served"]
+    platform.done("DELETE", new, token=ACME)
+    assert platform.done("PUT", new, {"from": "scam"})["served"]
+
+
 def test_an_app_without_a_record_is_not_free(platform: Platform) -> None:
     """16.16: its id would bring a tenant its hosts, and its label its callers."""
     app = platform.cluster.host().app
