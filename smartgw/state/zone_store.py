@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.executor import BackgroundExecutor
-from smartgw.state.desired import Skipped, Stored
+from smartgw.state.desired import Desired, Skipped, Stored
 from smartgw.state.durable import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw.state.jetstream import LARGEST
 from smartgw.state.records import encode
@@ -49,6 +49,9 @@ _RETRY_SECONDS: Final = 1.0
 _LONGEST_PAUSE: Final = 60.0
 _MOST_WAITING: Final = 1_000
 """Changes whose unused parts wait for a store that is away."""
+_OFFSET_NAME, _OFFSET_BYTES = part_name(bytes(ID_BYTES)), 8
+_OFFSET_KEY: Final = part_key(ROOT, _OFFSET_NAME)
+"""The record of `catalog_offset`: a part that no head names."""
 
 _log = logging.getLogger(__name__)
 
@@ -163,11 +166,17 @@ class ZoneStore:
         stored = await self.durable.write(replace(head, signing=after), found.revision)
         await self._in_force(origin, stored.revision)
 
-    async def advance(self) -> None:
-        """Raise the generation of the state, and change nothing. Raises StateUnavailable."""
-        part = ZonePart(ROOT, part_name(bytes(ID_BYTES)), b"")
-        await self.durable.write(part)
-        await self.durable.delete(part_key(part.origin, part.name))
+    async def raise_catalog_serial(self, least: int) -> None:
+        """Raise the offset of `catalog_offset`, so that the serial is at least `least`.
+
+        Raises Conflict, StateUnavailable.
+        """
+        await self.durable.look()
+        desired = self.durable.desired
+        offset = max(catalog_offset(desired) + 1, least - desired.revision)
+        found = desired.records.get(_OFFSET_KEY)
+        part = ZonePart(ROOT, _OFFSET_NAME, offset.to_bytes(_OFFSET_BYTES))
+        await self.durable.write(part, 0 if found is None else found.revision)
 
     async def delete(self, origin: bytes, found: Stored | Skipped) -> None:
         """Delete the zone with the head `found`, whether or not it is in force.
@@ -313,6 +322,12 @@ class ZoneStore:
         except TimeoutError:
             # It is stored, and comes into force by itself.
             _log.warning("zones: what is stored is not in force here after %g s", IN_FORCE)
+
+
+def catalog_offset(desired: Desired) -> int:
+    """Return what the serial of catalog zones has more than the revision of the state (8.8)."""
+    part = desired.record(_OFFSET_KEY)
+    return int.from_bytes(part.content[:_OFFSET_BYTES]) if isinstance(part, ZonePart) else 0
 
 
 def _head(found: Stored | Skipped | None) -> ZoneHead | None:

@@ -1,7 +1,6 @@
 """Keeps the secondaries of `[[dns.secondary]]` up to date, and says who lags (8.7, 8.8)."""
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
@@ -15,7 +14,7 @@ from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.state.desired import Desired
 from smartgw.state.durable import Conflict, StateUnavailable
 from smartgw.state.zone_records import head_key
-from smartgw.state.zone_store import ZoneStore
+from smartgw.state.zone_store import ZoneStore, catalog_offset
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw_dns.authority import ask_at
 from smartgw_dns.dns_answer import DnsAnswer
@@ -28,7 +27,10 @@ from smartgw_hosts.tasks import end
 
 LAGGING: Final = 60.0
 """Seconds after which a secondary without a change is a problem."""
-_RETRY_SECONDS: Final = 5.0
+_RETRY_SECONDS: Final = 1.0
+_EPOCH: Final = 1_700_000_000
+"""Serials of catalog zones count seconds from here. So they stay below 2**31, which is higher
+than any revision by RFC 1982."""
 
 
 class Secondaries:
@@ -51,6 +53,8 @@ class Secondaries:
             for to in one.addresses
         ]
         self._tasks: list[asyncio.Task[None]] = []
+        self._offset = self._serial = self._highest = 0
+        self._fallen = asyncio.Event()
 
     def start(self) -> None:
         """Start to notify."""
@@ -69,9 +73,15 @@ class Secondaries:
         return tuple(_text(one) for one in self._notifiers if self._tasks)
 
     def follow_state(self, desired: Desired, origins: Iterable[bytes]) -> None:
-        """Update the catalog zones. Their serial is the state's, which all gateways know alike."""
+        """Update the catalog zones. Their serial follows from the state, so all gateways agree."""
+        offset = catalog_offset(desired)
+        serial = desired.revision + offset
+        if serial < self._serial:
+            self._fallen.set()
         present = {origin: head_key(origin) in desired.records for origin in origins}
-        self._tell_catalogs(self.primary.list_zones(present, desired.generation % (1 << 32) or 1))
+        changed = self.primary.list_zones(present, serial % (1 << 32) or 1)
+        self._tell_catalogs(changed if offset == self._offset else self._all)
+        self._offset, self._serial, self._highest = offset, serial, max(serial, self._highest)
 
     def follow_zone(self, origin: bytes) -> None:
         """Pass on a version of a zone that has come into force, or its deletion."""
@@ -91,13 +101,19 @@ class Secondaries:
             notifier.changed(origin, first=first)
 
     async def _announce(self, store: ZoneStore) -> None:
-        """Raise the serial of the catalog zones, because the settings may name other members."""
+        """Raise the serial of the catalog zones at the start, and when a restore has lowered it.
+
+        The settings may name other members. And only the clock tells what secondaries may have from
+        before a restore that no gateway has seen.
+        """
         while True:
-            with contextlib.suppress(Conflict, StateUnavailable):
-                await store.advance()
-                break
-            await asyncio.sleep(_RETRY_SECONDS)
-        self._tell_catalogs(self._all)
+            self._fallen.clear()
+            try:
+                await store.raise_catalog_serial(max(self._highest + 1, int(time.time()) - _EPOCH))
+            except (Conflict, StateUnavailable):
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                await self._fallen.wait()
 
     async def ask(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
         """Ask each secondary of a zone. Return the answers by address."""
