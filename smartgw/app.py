@@ -92,10 +92,7 @@ class SmartGateway:
     ) -> None:
         self.settings = settings
         self.started_at = time.time()
-        processes = settings.processes
-        self.leaving = DrainController(
-            processes.unready_wait, processes.drain, self._order, self._connections
-        )
+        self.leaving = DrainController(settings.processes, self._order, self._connections)
         self._activated = activated
         self._as_json = as_json
         self._apps: Collection[str] = ()
@@ -336,7 +333,7 @@ class SmartGateway:
             self._shared.reload(settings)
         self.settings = settings
         logging.getLogger().setLevel(settings.log.level.upper())
-        self.leaving.configure(settings.processes.unready_wait, settings.processes.drain)
+        self.leaving.configure(settings.processes)
         if self.directory is not None:
             self.directory.configure(settings.peers)
         await self._credentials.configure(settings.auth)

@@ -198,7 +198,8 @@ def main(argv: Sequence[str]) -> int:
             assert settings.rates.requests == SETTINGS["rates"]["requests"]
             assert settings.certs.redirect_port == (443 if more is ALL else None)
             pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
-            ending = settings.processes.unready_wait + settings.processes.drain
+            times = settings.processes
+            ending = times.unready_wait + max(times.drain, times.drain_streams)
             assert pod["terminationGracePeriodSeconds"] > ending
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"

@@ -83,12 +83,12 @@ def composed(folder: Path) -> Settings:
 
 
 def test_a_unit_waits_until_the_gateway_has_ended(tmp_path: Path) -> None:
-    """11.1: the time that systemd gives is above processes.unready_wait and drain together."""
+    """11.1: systemd and Docker give more than processes.unready_wait and drain_streams together."""
     processes = composed(tmp_path).processes
     text = (INFRA / "systemd/smartgw@.service").read_text()
-    found = re.search(r"^TimeoutStopSec=(\d+)$", text, re.MULTILINE)
-    assert found is not None
-    assert int(found[1]) > processes.unready_wait + processes.drain
+    found = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
+    assert len(found) == 2
+    assert min(map(int, found)) > processes.unready_wait + processes.drain_streams
 
 
 COMPOSE = (INFRA / "docker/compose.yaml").read_text()

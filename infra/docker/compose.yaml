@@ -21,8 +21,8 @@ x-smartgw: &smartgw
     context: ../..
     dockerfile: infra/docker/Dockerfile
   restart: on-failure
-  # More than processes.unready_wait and processes.drain together.
-  stop_grace_period: 45s
+  # More than processes.unready_wait and processes.drain_streams together.
+  stop_grace_period: 325s
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]

@@ -10,9 +10,9 @@ from smartgw.cli.parser import argument
 HELP = "take a gateway, or one host, out of use and back"
 EXAMPLES = f"""\
 A drained gateway says that it is not ready, waits processes.unready_wait, accepts nobody any
-more and ends what is open within processes.drain, like one that is told to end; but it goes on
-running, and --undo has it serve again. A drained host gets no new requests; what it carries goes
-on. Nothing of it outlives a restart.
+more and ends what is open within processes.drain (streams: drain_streams), like one that is told
+to end; but it goes on running, and --undo has it serve again. A drained host gets no new
+requests; what it carries goes on. Nothing of it outlives a restart.
 
 {WHERE}
 examples:

@@ -152,8 +152,8 @@ class SiteFiles:
             "state": {"dir": str(self.folder / "state"), "bucket": "smartgw", "replicas": 1},
             # A line a request would fill the disk of who forgets it.
             "log": {"access": "off"},
-            # No load balancer has to see that it ends.
-            "processes": {"unready_wait": 0},
+            # No load balancer has to see that it ends, and Ctrl-C waits for no endless stream.
+            "processes": {"unready_wait": 0, "drain_streams": 0},
         }
         return toml(top) + "".join(f"\n[{name}]\n{toml(each)}" for name, each in sections.items())
 

@@ -54,3 +54,9 @@ class ProcessesConfig(Section):
         description="Seconds for requests in progress after the gateway has stopped accepting "
         "connections. WebSockets get a close frame shortly before the end.",
     )
+    drain_streams: Wait = Field(
+        default=300.0,
+        description="Seconds for calls of models, and for responses that have begun, such as event "
+        "streams. They count from the same moment as `drain`. With 0 these have `drain` too. Let "
+        "your service manager wait longer than this and `unready_wait` together.",
+    )

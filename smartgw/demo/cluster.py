@@ -316,7 +316,7 @@ class ClusterLayout:
                 "audit": str(self.file("audit.log")),
             },
             # Nobody balances load here, and whoever presses Ctrl-C does not want to wait.
-            "processes": {"unready_wait": 0, "drain": 1.0},
+            "processes": {"unready_wait": 0, "drain": 1.0, "drain_streams": 0},
         }
         issuer = {
             "issuer": ISSUER,

@@ -502,6 +502,8 @@ class LocalDataPlane:
                     listener.close()
             case DrainStep.SEND_AWAY:
                 listening.send_away()
+            case DrainStep.CUT_SHORT:
+                listening.cut_short()
             case DrainStep.CUT:
                 listening.cut()
             case DrainStep.RESUME:

@@ -1,12 +1,13 @@
 """Decides the steps of a drain, so that no request is lost, and when each is due (contract 11.1).
 
-The order is: report not ready, stop accepting, finish requests, close long-lived connections, stop.
+The order is: report not ready, stop accepting, finish requests, close WebSockets, finish streams.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
 
+from smartgw.config.processes import ProcessesConfig
 from smartgw.readiness import Phase
 from smartgw_hosts.tasks import end
 
@@ -20,14 +21,15 @@ class DrainStep(StrEnum):
     """A step of a drain.
 
     RETIRE: responses close their connection. STOP: accept no connections. RELEASE: close the
-    listening sockets. SEND_AWAY: close idle connections and WebSockets. CUT: abort the rest.
-    RESUME: accept again.
+    listening sockets. SEND_AWAY: close idle connections and WebSockets. CUT_SHORT: abort all but
+    streams and calls of models. CUT: abort the rest. RESUME: accept again.
     """
 
     RETIRE = "retire"
     STOP = "stop"
     RELEASE = "release"
     SEND_AWAY = "send_away"
+    CUT_SHORT = "cut_short"
     CUT = "cut"
     RESUME = "resume"
 
@@ -42,6 +44,7 @@ _TOLD = {
     DrainStep.STOP: "accepting no more connections; finishing what is in flight",
     DrainStep.RELEASE: "the listening sockets are let go",
     DrainStep.SEND_AWAY: "closing idle connections and WebSockets",
+    DrainStep.CUT_SHORT: "ending what is still open, but for streams and calls of models",
     DrainStep.CUT: "ending what is still open",
     DrainStep.RESUME: "in use again",
 }
@@ -55,11 +58,10 @@ class Drain:
         final: the process ends after the drain, which cannot be undone.
     """
 
-    __slots__ = ("_deadline", "_drain", "_stopped_at", "_unready_wait", "final", "phase")
+    __slots__ = ("_deadline", "_stopped_at", "_times", "final", "phase")
 
-    def __init__(self, unready_wait: float, drain: float) -> None:
-        self._unready_wait = unready_wait
-        self._drain = drain
+    def __init__(self, times: ProcessesConfig) -> None:
+        self._times = times
         self._deadline = 0.0
         self._stopped_at = 0.0
         self.phase = Phase.SERVING
@@ -76,7 +78,7 @@ class Drain:
         self.final = self.final or final
         if self.phase is Phase.SERVING:
             self.phase = Phase.UNREADY
-            self._deadline = now + self._unready_wait
+            self._deadline = now + self._times.unready_wait
             steps.append(DrainStep.RETIRE)
         if self.phase is Phase.UNREADY and not wait:
             self._deadline = now
@@ -94,16 +96,20 @@ class Drain:
         steps: list[DrainStep] = []
         if self.phase is Phase.UNREADY and now >= self._deadline:
             self.phase = Phase.DRAINING
-            self._stopped_at, self._deadline = now, now + self._drain
+            self._stopped_at, self._deadline = now, now + self._times.drain
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
+            last = self._stopped_at + max(self._times.drain, self._times.drain_streams)
             if not connections and now >= self._stopped_at + SETTLE_SECONDS:
                 self.phase = Phase.DRAINED
-            elif now >= self._deadline:
+            elif now >= last:
                 self.phase = Phase.DRAINED
                 steps.append(DrainStep.CUT)
+            elif now >= self._deadline:
+                self.phase, self._deadline = Phase.LEAVING, last
+                steps.append(DrainStep.CUT_SHORT)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
-                LEAVING_SECONDS, self._drain / 5
+                LEAVING_SECONDS, self._times.drain / 5
             ):
                 self.phase = Phase.LEAVING
                 steps.append(DrainStep.SEND_AWAY)
@@ -124,12 +130,11 @@ class DrainController:
 
     def __init__(
         self,
-        unready_wait: float,
-        drain: float,
+        times: ProcessesConfig,
         order: Callable[[DrainStep], Awaitable[None]],
         connections: Callable[[], Awaitable[int]],
     ) -> None:
-        self._drain = Drain(unready_wait, drain)
+        self._drain = Drain(times)
         self._order = order
         self._connections = connections
         self._lock = asyncio.Lock()
@@ -146,10 +151,10 @@ class DrainController:
         """Whether the process ends after the drain."""
         return self._drain.final
 
-    def configure(self, unready_wait: float, drain: float) -> None:
+    def configure(self, times: ProcessesConfig) -> None:
         """Change the times for the next drain."""
         if self.phase is Phase.SERVING:
-            self._drain = Drain(unready_wait, drain)
+            self._drain = Drain(times)
 
     async def begin(self, *, wait: bool = True, final: bool = False) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""

@@ -571,6 +571,16 @@ class Exchange:
         return self.over or (self.routed is not None and self.routed.held is not None)
 
     @property
+    def lasting(self) -> bool:
+        """Whether it is an app's stream or a call of a model, for which a drain waits (11.1)."""
+        vhost = self.vhost
+        if vhost is None or not vhost.app_id:
+            return False
+        if self.status or (self.routed is not None and self.routed.deployed is not None):
+            return True
+        return vhost.policy.terms is not None and vhost.policy.terms.llm is not None
+
+    @property
     def caller(self) -> str:
         """Who calls, for counters: the consumer, or else the address as 6.1 counts it."""
         return caller_of(self.client) if self.consumer is None else self.consumer.text

@@ -1,6 +1,7 @@
 {{- $processes := .Values.settings.processes | default dict }}
 {{- $unready := get $processes "unready_wait" | default 10 | ceil }}
 {{- $drain := get $processes "drain" | default 20 | ceil }}
+{{- $streams := dig "drain_streams" 300 $processes | ceil }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -22,8 +23,8 @@ spec:
       automountServiceAccountToken: false
       # A Service named smartgw would add SMARTGW_PORT, and the gateway refuses unknown variables.
       enableServiceLinks: false
-      # More than processes.unready_wait and processes.drain together.
-      terminationGracePeriodSeconds: {{ add $unready $drain 15 }}
+      # More than processes.unready_wait and the longer of drain and drain_streams together.
+      terminationGracePeriodSeconds: {{ add $unready (max $drain $streams) 15 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

@@ -585,6 +585,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Abort the connection and its exchange."""
         self.transport.abort()
 
+    def cut_short(self) -> None:
+        """Close the connection after an exchange that is `lasting`, else abort it."""
+        if self.exchange is not None and self.exchange.lasting:
+            self.exchange.request.keep_alive = False
+        else:
+            self.abort()
+
     def close_idle(self) -> None:
         """Close the connection, unless a request is in progress or has begun to arrive."""
         if self.exchange is not None or self._buffer or self._closing:

@@ -243,6 +243,17 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Close the connection in order."""
         self.leave()
 
+    def cut_short(self) -> None:
+        """Abort all but the streams that are `lasting`, and close the connection after these."""
+        streams = self._streams.values()
+        short = [one for one in streams if one.exchange is None or not one.exchange.lasting]
+        if len(short) == len(streams):
+            self.abort()
+            return
+        self.leave()
+        for stream in short:
+            self._reset(stream.number, INTERNAL_ERROR)
+
     def abort(self) -> None:
         """Abort the connection and all streams."""
         self.transport.abort()
@@ -472,6 +483,9 @@ class Http2Stream(TimedDownstream):
 
     def close_idle(self) -> None:
         """Do nothing: the connection closes its streams."""
+
+    def cut_short(self) -> None:
+        """Do nothing: the connection aborts its streams."""
 
     def abort(self) -> None:
         """Abort the connection, and with it the stream."""

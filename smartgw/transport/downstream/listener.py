@@ -53,6 +53,9 @@ class ClientConnection(Protocol):
     def close_idle(self) -> None:
         """Close the connection, unless a request is in progress or has begun to arrive."""
 
+    def cut_short(self) -> None:
+        """Abort all but the exchanges that are `lasting`, and close the connection after these."""
+
     def abort(self) -> None:
         """Abort the connection and its exchanges."""
 
@@ -237,6 +240,13 @@ class Listener:
         for relay in [relay for relay in self.relays if relay.key_id in key_ids]:
             relay.go_away()
             relay.close()
+
+    def cut_short(self) -> None:
+        """Abort all but streams and calls of models."""
+        for preface in list(self.prefaces):
+            preface.abort()
+        for connection in list(self._open):
+            connection.cut_short()
 
     def cut(self) -> None:
         """Abort all remaining connections."""

@@ -4,13 +4,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.config.processes import ProcessesConfig
 from smartgw.processes.drain import Drain, DrainStep
 from smartgw.readiness import Phase
 
+USUAL = ProcessesConfig()
+
 
 def test_the_order_of_sigterm() -> None:
-    """11.1: SIGTERM: not ready, wait 10 s, stop accepting, finish what is in flight (20 s)."""
-    drain = Drain(10.0, 20.0)
+    """11.1: SIGTERM: not ready, wait 10 s, accept none, end requests (20 s), streams (300 s)."""
+    drain = Drain(USUAL)
     assert drain.begin(100.0, final=True) == [DrainStep.RETIRE]
     assert drain.phase is Phase.UNREADY
     assert drain.tick(109.9, 5) == []
@@ -18,14 +21,24 @@ def test_the_order_of_sigterm() -> None:
     assert drain.tick(127.9, 5) == []
     assert drain.tick(128.0, 5) == [DrainStep.SEND_AWAY]
     assert drain.tick(129.9, 1) == []
-    assert drain.tick(130.0, 1) == [DrainStep.CUT]
-    assert drain.tick(200.0, 0) == []
+    assert drain.tick(130.0, 1) == [DrainStep.CUT_SHORT]
+    assert drain.tick(409.9, 1) == []
+    assert drain.tick(410.0, 1) == [DrainStep.CUT]
+    assert drain.tick(500.0, 0) == []
     assert drain.phase.value == "drained"
+
+
+def test_streams_never_have_less_than_requests() -> None:
+    """11.1: with `drain_streams = 0` all ends after `drain`."""
+    drain = Drain(ProcessesConfig(drain_streams=0))
+    drain.begin(0.0, wait=False)
+    assert drain.tick(19.9, 1) == [DrainStep.SEND_AWAY]
+    assert drain.tick(20.0, 1) == [DrainStep.CUT]
 
 
 def test_nobody_is_waited_for() -> None:
     """11.1: a gateway whose last connection has ended is drained at once."""
-    drain = Drain(0.0, 20.0)
+    drain = Drain(ProcessesConfig(unready_wait=0))
     assert drain.begin(0.0) == [DrainStep.RETIRE, DrainStep.STOP]
     assert drain.tick(0.1, 0) == []
     assert drain.phase.value == "draining", "a connection may be taken and not yet counted"
@@ -33,12 +46,12 @@ def test_nobody_is_waited_for() -> None:
     assert drain.phase.value == "drained"
 
 
-@pytest.mark.parametrize("at", [0.0, 5.0, 10.0, 29.0, 31.0])
+@pytest.mark.parametrize("at", [0.0, 5.0, 10.0, 29.0, 31.0, 311.0])
 def test_a_drain_can_be_undone(at: float) -> None:
     """11.1: `drain` does the same without exiting, so it can be undone in every phase."""
-    drain = Drain(10.0, 20.0)
+    drain = Drain(USUAL)
     drain.begin(0.0)
-    for now in (10.0, 28.0, 30.0):
+    for now in (10.0, 28.0, 30.0, 310.0):
         if now <= at:
             drain.tick(now, 1)
     assert drain.undo() == [DrainStep.RESUME]
@@ -48,7 +61,7 @@ def test_a_drain_can_be_undone(at: float) -> None:
 
 def test_an_end_cannot_be_undone() -> None:
     """11.1: a gateway that is told to end, or has handed its sockets over, ends."""
-    drain = Drain(10.0, 20.0)
+    drain = Drain(USUAL)
     drain.begin(0.0, final=True)
     assert drain.undo() == []
     assert drain.phase is Phase.UNREADY
@@ -56,7 +69,7 @@ def test_an_end_cannot_be_undone() -> None:
 
 def test_a_drain_becomes_final() -> None:
     """11.1: SIGTERM to a gateway that was drained before lets go of its sockets and ends."""
-    drain = Drain(0.0, 20.0)
+    drain = Drain(ProcessesConfig(unready_wait=0))
     drain.begin(0.0)
     assert drain.begin(1.0, final=True) == [DrainStep.RELEASE]
     assert drain.begin(2.0, final=True) == []
@@ -64,7 +77,7 @@ def test_a_drain_becomes_final() -> None:
 
 def test_the_wait_is_cut_short() -> None:
     """11.1: once the next generation serves, the old one stops accepting at once."""
-    drain = Drain(10.0, 20.0)
+    drain = Drain(USUAL)
     drain.begin(0.0, final=True)
     assert drain.begin(1.0, wait=False, final=True) == [DrainStep.STOP, DrainStep.RELEASE]
 
@@ -81,7 +94,7 @@ def test_the_wait_is_cut_short() -> None:
 )
 def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
     """11.1: nobody is cut before the time to drain is over, and a final drain ends by itself."""
-    drain = Drain(10.0, 20.0)
+    drain = Drain(USUAL)
     now, stopped, released = 0.0, 0.0, False
     for call, seconds, connections in calls:
         now += seconds
@@ -99,13 +112,15 @@ def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
                 steps = drain.tick(now, connections)
         stopped = now if DrainStep.STOP in steps else stopped
         released = released or DrainStep.RELEASE in steps
-        if DrainStep.CUT in steps:
+        if DrainStep.CUT_SHORT in steps:
             assert now >= stopped + 20.0
+        if DrainStep.CUT in steps:
+            assert now >= stopped + 300.0
         if DrainStep.RESUME in steps:
             assert before is not Phase.SERVING
             assert not released
     drain.begin(now, final=True)
     for _ in range(400):
-        now += 0.1
+        now += 1.0
         drain.tick(now, 1)
     assert drain.phase is Phase.DRAINED

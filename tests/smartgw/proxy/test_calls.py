@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -12,7 +13,8 @@ import pytest
 
 from tests.called import make_key
 from tests.gateway import Host, wait_until
-from tests.generations import QUICK, end
+from tests.generations import QUICK, end, exit_code
+from tests.http2 import Http2Client
 from tests.metered import CHAT, Metered, left_of, model, stream
 from tests.raw_http import Answer
 from tests.servers import PATIENCE
@@ -328,3 +330,40 @@ def test_a_restart_forgets_no_usage(metered: Metered) -> None:
     ending.stop()
     found = json.loads(metered.gateway.internal(f"/api/v3/usage?app={host.app}")[1])["usage"]
     assert [row["units"] for row in found] == [15]
+
+
+def test_calls_and_streams_outlast_other_requests_at_the_end(metered: Metered) -> None:
+    """11.1: also beside them on one connection of HTTP/2. The gateway exits after the last."""
+    go = threading.Event()
+
+    def late(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/events":
+            connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+            go.wait(PATIENCE)
+            connection.send(b"1\r\nb\r\n0\r\n\r\n")
+        elif go.wait(PATIENCE) and request.raw_target != b"/":
+            model(connection, request)
+
+    llm, plain = metered.app(each(late)), metered.app(each(late), protocol="http")
+    times = {"unready_wait": 0, "drain": 0.3, "drain_streams": 3 * PATIENCE}
+    ending = metered.cluster.gateway({"processes": times, "deadlines": {"keepalive": 3 * PATIENCE}})
+    metered.cluster.wait_healthy(llm, plain)
+    with (
+        ending.downstream() as events,
+        ending.downstream() as slow,
+        Http2Client(ending, plain.hostname) as shared,
+    ):
+        for client, path in ((events, "/events"), (slow, "/")):
+            client.send(f"GET {path} HTTP/1.1\r\nHost: {plain.hostname}\r\n\r\n".encode())
+        call = shared.request(CHAT, "POST", body=json.dumps(HI).encode(), hostname=llm.hostname)
+        beside = shared.request("/")
+        assert (events.head().status, events.chunk()) == (200, b"a")
+        wait_until(lambda: len(seen(llm) + seen(plain)) == 4)
+        ending.signal(signal.SIGTERM)
+        assert slow.closed()
+        assert shared.answer(beside).reset is not None
+        go.set()
+        assert (events.chunk(), shared.answer(call).status) == (b"b", 200)
+        assert exit_code(ending) == 0
+    assert "Traceback" not in ending.log()
+    ending.stop()
