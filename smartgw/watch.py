@@ -456,11 +456,11 @@ class ProblemWatch:
             )
 
     def _apps_of(self, cluster: str) -> str:
-        """Return the apps that a cluster owns, as text."""
+        """Return the active apps that a cluster owns, as text. Others get 503 anyway."""
         view, desired = self._gateway.view, self._gateway.desired
         found: list[str] = []
         for seen, app in enumerate(() if desired is None else desired.all_of(App), 1):
-            if view.owner(app.app_id) == cluster:
+            if app.state is AppState.ACTIVE and view.owner(app.app_id) == cluster:
                 found.append(app.app_id)
             if seen == MAX_COUNTED:
                 return f"its apps, {100 * len(found) // seen} % of all,"

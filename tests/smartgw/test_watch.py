@@ -3,10 +3,14 @@
 import json
 import os
 import signal
+from pathlib import Path
 
+from smartgw_hosts.ownership.formula import owner
 from tests.gateway import Cluster, Gateway, wait_until
-from tests.servers import Nats
+from tests.servers import Nats, free_port
+from tests.smartgw.test_clusters import config, listed
 from tests.stores import BUCKET
+from tests.validators import list_text
 
 CLOSED = """
 no_auth_user: a
@@ -22,6 +26,26 @@ def test_a_bus_that_takes_no_reports_is_told() -> None:
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
         wait_until(lambda: "reports_refused" in gateway.problems())
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> None:
+    """17.3: retired and suspended apps get 503 anyway, and never its 502."""
+    apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
+    states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
+    path, own = tmp_path / "clusters.json", listed("c1", 1)
+    path.write_bytes(list_text(own))
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
+        change = {"apps": {app: {"state": state} for app, state in states.items()}}
+        assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
+        gone = listed("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
+        path.write_bytes(list_text(own, gone))
+        wait_until(lambda: "cluster_unreachable" in gateway.problems())
+        assert f"Writes to {apps[2]} get 502" in gateway.problems()["cluster_unreachable"]["effect"]
     finally:
         cluster.stop()
         cluster.nats.stop()
