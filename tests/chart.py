@@ -22,14 +22,16 @@ import yaml
 
 from smartgw.config.fields import Settings
 from smartgw.config.load import load
+from smartgw.config.values import split_host_port
+from tests.gateway import seed_file
 from tests.tls import write_certificate
 
 FOLDER: Final = Path(__file__).parents[1] / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
 OF_THE_CHART: Final = {
     "gateway": (),
-    "listen": ("http", "https", "internal"),
-    "certs": ("redirect_port",),
+    "listen": ("http", "https", "links", "internal"),
+    "dns": ("listen",),
     "state": ("dir",),
 }
 """Settings that the chart makes itself; of a section those that are named."""
@@ -48,7 +50,9 @@ SETTINGS: Final[dict[str, Any]] = {
 CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
 ALL: Final[dict[str, Any]] = {
     **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
-    "settings": SETTINGS | {"certs": {"files": [CERTIFICATE]}},
+    **{"links": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
+    "settings": SETTINGS
+    | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
 }
 USUAL: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
 MISSPELT: Final[tuple[dict[str, Any], ...]] = (
@@ -84,11 +88,12 @@ def schema() -> str:
             del section["properties"][member]
     values = {
         "image": {"type": "string", "minLength": 1},
+        "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
         "replicas": {"type": "integer", "minimum": 1},
         "settings": settings,
         "keys": {"type": "string"},
         "files": {"type": "string"},
-        "https": {"type": "boolean"},
+        **{port: {"type": "boolean"} for port in ("https", "links", "dns")},
         "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
         "global": {"type": "object"},  # Helm adds it where another chart includes this one
         "disk": _QUANTITY,
@@ -149,15 +154,43 @@ def configuration(gateways: dict[str, Any]) -> Settings:
             Path(folder, name).mkdir(parents=True)
         Path(folder, "files/enrolment.toml").touch()
         write_certificate(Path(folder, "keys"))
+        seed_file(Path(folder, "keys/cluster.seed"), "the cluster")
         return load(None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()})
+
+
+def public_ports(
+    objects: list[dict[str, Any]], pod: dict[str, Any], settings: Settings
+) -> set[tuple[int, str]]:
+    """Return the ports of the load balancer, which must be those at which the gateway listens.
+
+    Its probes (16.18), its redirects and the URL for tunnels name these.
+    """
+    (service,) = (one["spec"] for one in objects if one["spec"].get("type") == "LoadBalancer")
+    offered = {one["name"]: one for one in pod["containers"][0]["ports"]}
+    found = set()
+    for one in service["ports"]:
+        target = offered[one["targetPort"]]
+        assert (one["port"], one.get("protocol")) == (
+            target["containerPort"],
+            target.get("protocol"),
+        )
+        found.add((one["port"], one.get("protocol", "TCP")))
+    listen, dns = settings.listen, settings.dns.listen
+    addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.links, *dns)), "UDP": dns}
+    assert found == {(split_host_port(at)[1], by) for by, some in addresses.items() for at in some}
+    (lowest,) = pod["securityContext"]["sysctls"]
+    assert int(lowest["value"]) <= min(found)[0]
+    return found
 
 
 def fixed(chart: Path) -> set[str]:
     """Return the fixed parts for each way to render a chart, but for another disk."""
+    known = yaml.safe_load((chart / "values.yaml").read_text())
+    usable = {name: value for name, value in ALL.items() if name in known}
     return {
         json.dumps([one["spec"].get(part) for part in FIXED])
         for replicas in (1, 3)
-        for more in ({}, {**ALL, "disk": ""})
+        for more in ({}, {**usable, "disk": ""})
         for one in rendered(chart, replicas, more)
         if one["kind"] == "StatefulSet"
     }
@@ -196,8 +229,9 @@ def main(argv: Sequence[str]) -> int:
             assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
             settings = configuration(kinds["StatefulSet"])
             assert settings.rates.requests == SETTINGS["rates"]["requests"]
-            assert settings.certs.redirect_port == (443 if more is ALL else None)
             pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
+            assert len(public_ports(objects, pod, settings)) == (5 if more is ALL else 1)
+            assert pod.get("imagePullSecrets") == more.get("imagePullSecrets")
             times = settings.processes
             ending = times.unready_wait + max(times.drain, times.drain_streams)
             assert pod["terminationGracePeriodSeconds"] > ending

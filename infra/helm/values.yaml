@@ -6,9 +6,11 @@
 
 # The image of the release. Push it to a registry of yours, and name it here.
 image: localhost/smartgw:0.1.0
+# Secrets for that registry, such as [{ name: registry }].
+imagePullSecrets: []
 replicas: 2
 
-# As in docs/configuration.md. The chart sets `gateway`, `state.dir`, `certs.redirect_port` and ports.
+# As in docs/configuration.md. The chart sets `gateway`, `state.dir` and the ports.
 # cluster, base_domains and host_networks are required:
 #   settings:
 #     cluster: eu-1
@@ -26,6 +28,10 @@ files: ""
 
 # Serve port 443 too, see docs/tls.md.
 https: false
+# Take TLS connections of other clusters at port 8443, see docs/links.md. It needs `identity.seed_file`.
+links: false
+# Answer DNS at port 53, see docs/dns.md. Your load balancer must carry UDP and TCP together.
+dns: false
 # Annotations of the Service that clients reach, for your load balancer.
 annotations: {}
 

@@ -33,6 +33,11 @@ spec:
         # Else each start would open the key on the disk to the group, and the gateway refuses that.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+        # Redirects, probes and hosts that dial get the gateway's ports. So they are the Service's.
+        sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "53" }]
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- if gt (int .Values.replicas) 1 }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -69,10 +74,16 @@ spec:
           env:
             - name: SMARTGW_GATEWAY
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:8080" }
+            - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:80" }
             {{- if .Values.https }}
-            - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:8443" }
-            - { name: SMARTGW_CERTS__REDIRECT_PORT, value: "443" }
+            - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443" }
+            {{- end }}
+            {{- if .Values.links }}
+            - { name: SMARTGW_LISTEN__LINKS, value: "0.0.0.0:8443" }
+            {{- end }}
+            {{- if .Values.dns }}
+            # A pod has one such address, so answers leave from the one that was asked.
+            - { name: SMARTGW_DNS__LISTEN, value: "0.0.0.0:53" }
             {{- end }}
             # For probes and scrapes. All but those need a token.
             - { name: SMARTGW_LISTEN__INTERNAL, value: "0.0.0.0:9080" }
@@ -91,9 +102,16 @@ spec:
             {{- end }}
             {{- end }}
           ports:
-            - { name: http, containerPort: 8080 }
+            - { name: http, containerPort: 80 }
             {{- if .Values.https }}
-            - { name: https, containerPort: 8443 }
+            - { name: https, containerPort: 443 }
+            {{- end }}
+            {{- if .Values.links }}
+            - { name: links, containerPort: 8443 }
+            {{- end }}
+            {{- if .Values.dns }}
+            - { name: dns-udp, containerPort: 53, protocol: UDP }
+            - { name: dns-tcp, containerPort: 53 }
             {{- end }}
             - { name: internal, containerPort: 9080 }
           readinessProbe:

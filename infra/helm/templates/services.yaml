@@ -19,6 +19,13 @@ spec:
     {{- if .Values.https }}
     - { name: https, port: 443, targetPort: https }
     {{- end }}
+    {{- if .Values.links }}
+    - { name: links, port: 8443, targetPort: links }
+    {{- end }}
+    {{- if .Values.dns }}
+    - { name: dns-udp, port: 53, targetPort: dns-udp, protocol: UDP }
+    - { name: dns-tcp, port: 53, targetPort: dns-tcp }
+    {{- end }}
 ---
 # The gateways one by one, for Prometheus and `smartgw --endpoint`.
 apiVersion: v1
