@@ -18,25 +18,30 @@ class UnitBucket:
     count.
     """
 
-    __slots__ = ("_at", "_limit", "_parts")
+    __slots__ = ("_at", "_capacity", "_limit", "_most", "_parts")
 
     def __init__(self) -> None:
         self._parts = 0
         self._at = 0
         self._limit = 0
+        self._capacity = 0
+        self._most = 0
 
     def settle(self, now: int, limit: int) -> None:
         """Refill up to now, by the present capacity. A clock that was set back refills nothing."""
+        if limit != self._limit:
+            # Compiled code takes 800 instructions to multiply large numbers.
+            self._limit, self._capacity = limit, limit * REFILL_MS
+            self._most = MOST_OWED * self._capacity
         at = now // 1_000
-        parts = min(self._parts, MOST_OWED * limit * REFILL_MS)
+        parts = min(self._parts, self._most)
         if at > self._at:
             parts = max(0, parts - (at - self._at) * limit)
-        self._parts, self._at, self._limit = parts, at, limit
+        self._parts, self._at = parts, at
 
     def add(self, units: int) -> None:
         """Take units, or give some back. The bucket must be settled."""
-        most = MOST_OWED * self._limit * REFILL_MS
-        self._parts = min(max(0, self._parts + units * REFILL_MS), most)
+        self._parts = min(max(0, self._parts + units * REFILL_MS), self._most)
 
     @property
     def used(self) -> int:
@@ -45,7 +50,7 @@ class UnitBucket:
 
     def wait(self, units: int) -> int:
         """Return the time until these units fit, 0 if they fit now, or NEVER."""
-        over = self._parts + (units - self._limit) * REFILL_MS
+        over = self._parts + units * REFILL_MS - self._capacity
         if over <= 0 or units <= 0:
             return 0
         return NEVER if units > self._limit else -(-over // self._limit) * 1_000

@@ -171,9 +171,9 @@ class MemoryBudgets:
                 results += (each.used, each.reset(wall))
             elif isinstance(each, UnitBucket):
                 if units:
-                    each.add(units)
-                    self._buckets[budget.key] = each
-                results += (each.used, each.reset())
+                    self._take(budget, each)
+                results.append(each.used)
+                results.append(each.reset())
             else:
                 window, span = each
                 if units:
@@ -190,10 +190,15 @@ class MemoryBudgets:
         for budget in budgets:
             each = self._find(budget, now, wall)
             if isinstance(each, UnitBucket):
-                each.add(budget.units)
-                self._buckets[budget.key] = each
+                self._take(budget, each)
             elif isinstance(each, Quota) and (budget.units > 0 or each.day == taken // DAY):
                 each.used = max(0, each.used + budget.units)
+
+    def _take(self, budget: Budget, bucket: UnitBucket) -> None:
+        """Charge a bucket. One that was never charged takes no room."""
+        if not bucket.used:
+            self._buckets[budget.key] = bucket
+        bucket.add(budget.units)
 
     def _find(
         self, budget: Budget, now: int, wall: int

@@ -6,7 +6,7 @@ While the store is away, callers cannot be charged, so they are refused.
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from smartgw.admission.budgets import (
     Budget,
@@ -18,6 +18,9 @@ from smartgw.admission.budgets import (
 from smartgw.admission.shared_counters import BROKEN, Check, SharedCounters, Then
 from smartgw.admission.table import Table
 from smartgw.telemetry.counters import Counters
+
+_monotonic_ns: Final = time.monotonic_ns
+_time_ns: Final = time.time_ns
 
 Told = tuple[int, Sequence[int]]
 """The numbers that `outcome` takes. The wait is `BROKEN` if nobody could be asked."""
@@ -108,4 +111,4 @@ def _nobody(context: object, wait: int, results: Sequence[int]) -> None:
 
 
 def _now() -> tuple[int, int]:
-    return time.monotonic_ns() // 1000, time.time_ns() // 1000
+    return _monotonic_ns() // 1000, _time_ns() // 1000

@@ -130,7 +130,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         None if reason is None else reason.value,
         request.lines[marked[0]][_AGENT:_AGENT_END].strip() if marked else None,
         cluster,
-        None if exchange.forward is None else exchange.forward.value,
+        exchange.forward,
         None if mark is None else mark.sender,
         int(pool is not None) if course is None else course.made,
         route,

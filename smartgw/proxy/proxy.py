@@ -315,9 +315,11 @@ class Proxy(ExchangeHandler):
             origin = exchange.request.noted.get(headers.ORIGIN)
             cors.complete(vhost.policy, origin, lines, head.marked)
             lines.append(b"X-Request-Id: " + exchange.request_id)
-        else:
-            # What else is ours, the gateway says that the client speaks with.
-            tell_sender(exchange, exchange.mark, exchange.view or self.router.view, lines)
+            return
+        # What else is ours, the gateway says that the client speaks with.
+        view = exchange.view or self.router.view
+        if view.epoch != exchange.mark.epoch:
+            tell_sender(exchange, exchange.mark, view, lines)
 
     def _narrow_cookies(self, head: ResponseHead) -> None:
         lines = head.lines

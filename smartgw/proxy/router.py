@@ -22,7 +22,6 @@ from smartgw.routing.failover import (
     Outcome,
     Place,
     RetryPlan,
-    owner_elsewhere,
 )
 from smartgw.routing.forward_status import parse
 from smartgw.routing.forward_tokens import ForwardToken, TokenKind
@@ -64,7 +63,7 @@ _PEER_EARLY = 0.05
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
 """Reasons by which a sidecar reports a failure of its app."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
-_KINDS = {
+_KINDS: Final = {
     Place.LOCAL: None,
     Place.OWNER: TokenKind.AFFINITY,
     Place.PEER: TokenKind.FAILOVER,
@@ -74,6 +73,7 @@ _KINDS = {
 _NONE: Final[Sent] = Sent.NONE
 _PARTIAL: Final[Sent] = Sent.PARTIAL
 _FULL: Final[Sent] = Sent.FULL
+_draw: Final = random.random
 
 _log = logging.getLogger(__name__)
 
@@ -147,7 +147,7 @@ class Router:
         view, owner = exchange.view, None
         assert view is not None
         if view.peers and exchange.mark is None and upstreams.is_owned(exchange):
-            owner = owner_elsewhere(view, asked.app_id)
+            owner = self.failover.owner(view, asked.app_id)
         if owner is None:
             self._go(exchange, None)
             return
@@ -165,10 +165,10 @@ class Router:
         vhost = exchange.vhost
         assert vhost is not None
         found = upstreams.following(routed, vhost, self.table_of(exchange))
-        if isinstance(found, Reason):
-            self._handler.give_up(exchange, found)
-        else:
+        if isinstance(found, VirtualHost):
             self._ask(exchange, found)
+        else:
+            self._handler.give_up(exchange, found)
 
     def _passes_on(self, exchange: Exchange) -> bool:
         """Return whether the next upstream gets the request, if the present one has nobody.
@@ -266,7 +266,7 @@ class Router:
                 return link(host)
         if asked.outside:
             return self._choose(exchange, self._untried(exchange, set()))
-        return pick(asked.hosts, link, random.random, asked.app_id, asked.shares)
+        return pick(asked.hosts, link, _draw, asked.app_id, asked.shares)
 
     def _next_cluster(self, exchange: Exchange, reason: Reason, *, spoke: bool) -> Attempt | None:
         """End a failed attempt, and return the next one or None.
@@ -514,6 +514,9 @@ class Router:
     def _peer_answers(self, exchange: Exchange, head: ResponseHead) -> bool:
         course = exchange.course
         assert course is not None
+        if not head.noted and head.status < 500:
+            self._end(exchange, Outcome.ANSWERED, spoke=True)
+            return True
         told = parse(head.noted.get(headers.ANSWER), head.status)
         if told.other_epoch:
             self._counters.epochs_differed += 1
@@ -616,7 +619,9 @@ class Router:
 
     def _end(self, exchange: Exchange, outcome: Outcome | None, *, spoke: bool) -> None:
         course = exchange.course
-        if course is not None and course.end(outcome, self._loop.time(), spoke=spoke):
+        if course is None or not course.under_way:
+            return
+        if course.end(outcome, self._loop.time(), spoke=spoke):
             assert course.attempt is not None
             self._counters.peers_set_aside += 1
             _log.warning("cluster %s keeps failing and is set aside", course.attempt.cluster)
@@ -631,7 +636,7 @@ class Router:
         asked = self._present(exchange)
         hosts = () if asked is None else asked.hosts
         if len(hosts) > 1 and exchange.request.method in SAFE_METHODS:
-            place = int(random.random() * len(hosts))
+            place = int(_draw() * len(hosts))
             pool = self.pools.link(hosts[place])
             if pool is exchange.link:
                 pool = self.pools.link(hosts[place - 1])
@@ -718,7 +723,7 @@ class Router:
             host = self.callers.next(asked, exchange.request, exchange.client, hosts)
             if host is not None:
                 return link(host)
-        return pick(hosts, link, random.random, exchange.app_id)
+        return pick(hosts, link, _draw, exchange.app_id)
 
     def _awaits_move(self, exchange: Exchange) -> bool:
         """Return whether to check the routing table again soon, because a host is moving."""

@@ -274,14 +274,15 @@ class RetryBudget:
 
 
 class Failover:
-    """The state that requests share: the breakers of peers, and each app's retry budget and peer
-    order.
+    """The state that requests share: the breakers of peers, and each app's retry budget, owner
+    and peer order.
     """
 
     def __init__(self) -> None:
         self._budgets: dict[str, RetryBudget] = {}
         self._breakers: dict[str, Breaker] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
+        self._owners: dict[str, str] = {}
         self._ordered: ClusterView | None = None
 
     def budget(self, app_id: str) -> RetryBudget:
@@ -315,6 +316,23 @@ class Failover:
         """Return the peers with an open circuit breaker, sorted."""
         return tuple(sorted(name for name, one in self._breakers.items() if one.is_open))
 
+    def _follow(self, view: ClusterView) -> None:
+        if view is not self._ordered:
+            self._ordered = view
+            self._orders.clear()
+            self._owners.clear()
+            self.keep(view)
+
+    def owner(self, view: ClusterView, app_id: str) -> str | None:
+        """Return the result of `owner_elsewhere`, which each request needs."""
+        self._follow(view)
+        owner = self._owners.get(app_id)
+        if owner is None:
+            if len(self._owners) >= _APPS_KEPT:
+                self._owners.clear()
+            owner = self._owners[app_id] = owner_elsewhere(view, app_id) or ""
+        return owner or None
+
     def order(self, view: ClusterView, app_id: str) -> tuple[str, ...]:
         """Return the peers in the order in which an app's requests try them (contract 5.2).
 
@@ -322,10 +340,7 @@ class Failover:
         spreads. A new or removed cluster does not change the order of the others. Draining clusters
         come last.
         """
-        if view is not self._ordered:
-            self._ordered = view
-            self._orders.clear()
-            self.keep(view)
+        self._follow(view)
         order = self._orders.get(app_id)
         if order is None:
             app = app_id.encode()
@@ -349,6 +364,7 @@ class RetryPlan:
         attempt: the present attempt, None before the first.
         made: number of attempts so far, including those before this plan.
         intended: the cluster that should serve the request.
+        under_way: the present attempt is at a peer, and has not ended.
     """
 
     __slots__ = (
@@ -361,11 +377,11 @@ class RetryPlan:
         "_local",
         "_queue",
         "_table",
-        "_under_way",
         "_view",
         "attempt",
         "intended",
         "made",
+        "under_way",
     )
 
     def __init__(
@@ -388,7 +404,7 @@ class RetryPlan:
         self._queue: deque[tuple[Place, str]] | None = None
         self._aside: list[tuple[Place, str]] = []
         self._followed = False
-        self._under_way = False
+        self.under_way = False
         self._era = 0
         self.attempt: Attempt | None = None
         self.made = 0
@@ -479,8 +495,8 @@ class RetryPlan:
         `outcome` None: the client left. `spoke`: the peer's gateway responded, possibly with an
         error. Further calls for the same attempt do nothing.
         """
-        attempt, under_way = self.attempt, self._under_way
-        self._under_way = False
+        attempt, under_way = self.attempt, self.under_way
+        self.under_way = False
         if attempt is None or not under_way:
             return False
         breaker = self._failover.breaker(attempt.cluster)
@@ -507,6 +523,6 @@ class RetryPlan:
         self.made += 1
         if place is not Place.LOCAL:
             self._era = self._failover.breaker(cluster).begin(now, self._app)
-            self._under_way = True
+            self.under_way = True
         self.attempt = Attempt(place, cluster)
         return self.attempt

@@ -41,11 +41,17 @@ _FOR_MARKS, _FOR_LINKS = b"smartgw-mark", b"smartgw-link"
 # region of the chosen hosts and of those that are left out), each with its length.
 _KEY = Struct(">B8s")
 _HOW = Struct(">BB8s")
-_NUMBERS: Final = Struct(">QIQ")
+_NUMBERS = Struct(">QIQ")
 _HOW_AT: Final[int] = _KEY.size
 _NUMBERS_AT: Final[int] = _HOW_AT + _HOW.size
 _WHO_AT: Final[int] = _NUMBERS_AT + _NUMBERS.size
-_LENGTHS: Final = Struct(">IIII")
+# Compiled code would look these up at each call.
+_pack_numbers: Final = _NUMBERS.pack
+_unpack_numbers: Final = _NUMBERS.unpack_from
+_pack_lengths: Final = Struct(">IIII").pack
+_to_base64: Final = binascii.b2a_base64
+_from_base64: Final = binascii.a2b_base64
+_are_equal: Final = hmac.compare_digest
 _MOST_TEXTS = 2 * (1 + MAX_WITHOUT)
 _CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
 _INSIDE = 128
@@ -56,7 +62,9 @@ _SHORTEST: Final[int] = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
 _MOST_OF_CALLER = 1 + 3 * (2 + _MAX_NAME)
 _MOST_OF_WHO = 1 + 16 + 1 + 64 + 2 + APP_ID_BYTES
 _LONGEST: Final[int] = _WHO_AT + _MOST_OF_WHO + _MOST_OF_CALLER + _MOST_TEXTS * (1 + 64) + TAG_BYTES
-_PAD: Final = 0x3D
+_LAST_OF_ONE: Final = b"AQgw"
+_LAST_OF_TWO: Final = b"AEIMQUYcgkosw048"
+"""The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
 _ANY: Glob = (b"", b"")
 _ALL_HOSTS = SomeHosts()
 """What a route to another app asks for. One to some hosts of its own app names them."""
@@ -194,7 +202,7 @@ class PairKey:
 
     def proves_link(self, sender_nonce: bytes, link_nonce: bytes, tag: bytes) -> bool:
         """Return whether `tag` proves that the other end has its cluster's key."""
-        return hmac.compare_digest(self.link_tag(sender_nonce, link_nonce), tag)
+        return _are_equal(self.link_tag(sender_nonce, link_nonce), tag)
 
 
 def pair_key(
@@ -313,17 +321,15 @@ class TokenSigner:
         version = _PLAIN if hosts is None else _CHOSEN
         if consumer is not None or inside:
             version = _CALLED
-        fields = b"%b%b%b" % (
-            _how(version, self._key.key_id, kind, scheme, epoch),
-            _NUMBERS.pack(time_ms, remaining_ms, counter),
-            _who(client, self._key.receiver, app_id),
-        )
+        key = self._key
+        how, who = _encoded(version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id)
+        fields = b"%b%b%b" % (how, _pack_numbers(time_ms, remaining_ms, counter), who)
         if version == _CALLED:
             fields += _called_by(consumer, inside)
         if hosts is not None:
             fields += _which(hosts)
-        tag = self._key.mark_tag(_joined(method, authority, target, self._nonce) + fields)
-        return binascii.b2a_base64(fields + tag, newline=False)
+        tag = key.mark_tag(_joined(method, authority, target, self._nonce) + fields)
+        return _to_base64(fields + tag, newline=False)
 
 
 def verify(
@@ -354,17 +360,14 @@ def verify(
     if key is None:
         return TokenFault.UNKNOWN_KEY
     good = key.mark_tag(_joined(method, authority, target, nonce) + fields)
-    if not hmac.compare_digest(good, tag):
+    if not _are_equal(good, tag):
         return TokenFault.BAD_TAG
-    time_ms, remaining_ms, counter = _NUMBERS.unpack_from(fields, _NUMBERS_AT)
-    how = _how_of(fields[_HOW_AT:_NUMBERS_AT])
-    who = _who_of(fields[0], fields[_WHO_AT:])
-    if how is None or who is None:
+    time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
+    told = _told(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
+    if told is None:
         # Its tag was good: a gateway made it, of this version or another.
         return TokenFault.MALFORMED
-    kind, scheme, epoch = how
-    client, audience, app_id, hosts, consumer, inside = who
-    if audience != keys.cluster:
+    if told.audience != keys.cluster:
         return TokenFault.OTHER_AUDIENCE
     if abs(now_ms - time_ms) > MAX_AGE_MS:
         return TokenFault.STALE
@@ -372,18 +375,18 @@ def verify(
         return TokenFault.REPLAYED
     return ForwardToken(
         key.sender,
-        audience,
-        kind,
-        client,
-        scheme,
-        app_id,
-        epoch,
+        told.audience,
+        told.kind,
+        told.client,
+        told.scheme,
+        told.app_id,
+        told.epoch,
         time_ms,
         remaining_ms,
         counter,
-        hosts,
-        consumer,
-        inside,
+        told.hosts,
+        told.consumer,
+        told.inside,
     )
 
 
@@ -392,35 +395,37 @@ def _decoded(value: bytes) -> bytes | None:
     if not 0 < len(value) <= _MAX_VALUE:
         return None
     try:
-        raw = binascii.a2b_base64(value, strict_mode=True)
+        raw = _from_base64(value, strict_mode=True)
     except binascii.Error:
         return None
     if not _SHORTEST <= len(raw) <= _LONGEST or raw[0] not in (_PLAIN, _CHOSEN, _CALLED):
         return None
     # Bits that the last character does not need, where it is padded, could be anything.
-    if value[-1] == _PAD and binascii.b2a_base64(raw, newline=False) != value:
+    odd = len(raw) % 3
+    if odd and value[odd - 4] not in (_LAST_OF_ONE if odd == 1 else _LAST_OF_TWO):
         return None
-    return raw
+    return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 
 
 # Callers, apps and epochs come again, and what they are costs more to read than all else here.
 
 
-@lru_cache(maxsize=1_024)
-def _how(version: int, key: bytes, kind: TokenKind, scheme: bytes, epoch: str) -> bytes:
-    how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
-    return _KEY.pack(version, key) + how
-
-
-@lru_cache(maxsize=1_024)
-def _how_of(raw: bytes) -> tuple[TokenKind, bytes, str] | None:
-    kind, scheme, epoch = _HOW.unpack(raw)
-    if kind not in _KINDS or scheme not in _SCHEMES:
-        return None
-    return _KINDS[kind], _SCHEMES[scheme], epoch.hex()
-
-
 @lru_cache(maxsize=4_096)
+def _encoded(
+    version: int,
+    key: bytes,
+    kind: TokenKind,
+    scheme: bytes,
+    epoch: str,
+    client: str,
+    audience: str,
+    app_id: str,
+) -> tuple[bytes, bytes]:
+    """Return the parts of a token before its numbers, and behind them."""
+    how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+    return _KEY.pack(version, key) + how, _who(client, audience, app_id)
+
+
 def _who(client: str, audience: str, app_id: str) -> bytes:
     """Encode the client's address, the serving cluster and the app.
 
@@ -492,11 +497,12 @@ def _glob(text: bytes) -> Glob | None:
 
 
 @lru_cache(maxsize=4_096)
-def _who_of(
-    version: int, raw: bytes
-) -> tuple[str, str, str, SomeHosts | None, Consumer | None, bool] | None:
-    """Decode the results of `_who`, `_called_by` and `_which`, or return None."""
-    size, start = raw[0], 1
+def _told(raw: bytes) -> ForwardToken | None:
+    """Decode a token without its numbers and tag, or return None. Its sender stays empty."""
+    version, (kind, scheme, epoch) = raw[0], _HOW.unpack_from(raw, _HOW_AT)
+    if kind not in _KINDS or scheme not in _SCHEMES:
+        return None
+    size, start = raw[_NUMBERS_AT], _NUMBERS_AT + 1
     packed, start = raw[start : start + size], start + size
     size = raw[start] if start < len(raw) else 0
     audience, start = raw[start + 1 : start + 1 + size], start + 1 + size
@@ -513,12 +519,16 @@ def _who_of(
         if version == _CALLED:
             consumer, inside, rest = _caller_of(rest)
         hosts = _which_of(rest) if rest or version == _CHOSEN else None
-        return str(client), cluster, check_app_id(app.decode()), hosts, consumer, inside
+        app_id = check_app_id(app.decode())
     except (ValueError, IndexError):
         return None
+    return ForwardToken(
+        *("", cluster, _KINDS[kind], str(client), _SCHEMES[scheme], app_id, epoch.hex()),
+        *(0, 0, 0, hosts, consumer, inside),
+    )
 
 
 def _joined(one: bytes, two: bytes, three: bytes, four: bytes) -> bytes:
     """Join four fields unambiguously: first all lengths, then the fields."""
-    sizes = _LENGTHS.pack(len(one), len(two), len(three), len(four))
+    sizes = _pack_lengths(len(one), len(two), len(three), len(four))
     return b"%b%b%b%b%b" % (sizes, one, two, three, four)

@@ -24,6 +24,7 @@ from smartgw_hosts.http.heads import (
     FieldNames,
     RequestHead,
     ResponseHead,
+    parse_response,
 )
 from smartgw_hosts.http.syntax import members, name_as_read, only
 
@@ -245,6 +246,11 @@ _HOST_AT: Final = 2
 """The line of `ForwardedHeaders.lines` with the host that the client asked for."""
 _MARK_FIELD: Final = b"x-smartgw-forward: "
 _ID_FIELD: Final = b"X-Request-Id: "
+_REMAINING: Final = b"\r\nX-RateLimit-Remaining: "
+_LIMIT_LINES: Final = re.compile(
+    rb"\r\n(X-RateLimit-Remaining: [0-9]+)\r\n(X-RateLimit-Reset: [0-9]+)"
+    rb"\r\n(RateLimit-Policy: [ -~]+)\r\n(RateLimit: [ -~]+)"
+).fullmatch
 
 
 def forward_head(
@@ -311,6 +317,24 @@ def noted(request: RequestHead, notes: dict[int, bytes]) -> dict[int, bytes]:
         # One mark more is one too many, wherever it stands.
         notes[FORWARD] += b", " + request.noted[FORWARD]
     return {FORWARD: b"", **request.noted, **notes}
+
+
+def parse_peer_response(
+    head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
+) -> ResponseHead:
+    """Parse the response head of a peer's gateway, as `parse_response` does.
+
+    The numbers of its rate limit differ in each response, and come last. Without them the parser
+    can reuse its result, which saves a fifteenth of a forward.
+    """
+    start = head.rfind(_REMAINING)
+    limits = _LIMIT_LINES(head, start) if start > 0 and len(head) <= bounds.field_line else None
+    if limits is not None:
+        response = parse_response(head[:start], names, bounds, request_method)
+        if not response.nominated:
+            response.lines.extend(limits.groups())
+            return response
+    return parse_response(head, names, bounds, request_method)
 
 
 def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None) -> None:

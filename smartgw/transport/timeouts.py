@@ -90,12 +90,28 @@ class Deadlines:
             item.expire(now)
 
 
-class Timing(Protocol):
+class Timeouts:
+    """The settings of `[deadlines]`, in seconds. Compiled code reads these without a lookup."""
+
+    def __init__(self, config: "fields.DeadlinesConfig") -> None:
+        self.head = config.head
+        self.request_body = config.request_body
+        self.keepalive = config.keepalive
+        self.response_head = config.response_head
+        self.response_body = config.response_body
+        self.websocket = config.websocket
+        self.linger = config.linger
+
+
+class Timing:
     """The settings and the watcher that all exchanges share."""
 
-    loop: asyncio.AbstractEventLoop
-    watch: Deadlines
-    deadlines: "fields.DeadlinesConfig"
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, watch: Deadlines, deadlines: Timeouts
+    ) -> None:
+        self.loop = loop
+        self.watch = watch
+        self.deadlines = deadlines
 
 
 class TimedDownstream(Downstream):

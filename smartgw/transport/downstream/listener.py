@@ -20,7 +20,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.forward_marks import ForwardVerifier
 from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw.transport.headers import bounds_on_link
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import Deadlines, Timeouts, Timing
 from smartgw.transport.turns import TurnQueue
 from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import Bounds
@@ -60,7 +60,7 @@ class ClientConnection(Protocol):
         """Abort the connection and its exchanges."""
 
 
-class Listener:
+class Listener(Timing):
     """The state that all client connections of a process share."""
 
     def __init__(
@@ -71,9 +71,8 @@ class Listener:
         watch: Deadlines,
         bounds: Bounds,
     ) -> None:
+        super().__init__(loop, watch, Timeouts(settings.deadlines))
         self.handler = handler
-        self.loop = loop
-        self.watch = watch
         self.turns = TurnQueue(loop)
         self.bounds = bounds
         self.link_bounds = bounds_on_link(bounds)
@@ -97,7 +96,7 @@ class Listener:
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings. Requests in progress keep their deadlines."""
-        self.deadlines = settings.deadlines
+        self.deadlines = Timeouts(settings.deadlines)
         self.forwarded.trust(settings.proxy.trusted)
         self._per_address = settings.limits.connections_per_address
         self._alone = settings.processes.workers == 1

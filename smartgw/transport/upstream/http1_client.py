@@ -74,9 +74,12 @@ class Opening(Protocol):
         """Return the verdict on the response. Never raises."""
 
 
-class Marking(Protocol):
+class Marking(ABC):
     """Creates the request heads for a peer's gateway, each with a forward token (contract 4.5)."""
 
+    __slots__ = ()
+
+    @abstractmethod
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
         """Return the request head, with the empty line at its end."""
 
@@ -519,7 +522,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                     self._buffer = partial
                 return
             try:
-                head = parse_response(data[start:end], self.names, self.bounds, self._method)
+                head = self._parse(data[start:end])
             except MessageRefused as refused:
                 self._refused(exchange, refused.reason)
                 return
@@ -542,6 +545,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             start = end
             if start == len(data):
                 return
+
+    def _parse(self, head: bytes) -> ResponseHead:
+        if self.marking is None:
+            return parse_response(head, self.names, self.bounds, self._method)
+        return headers.parse_peer_response(head, self.names, self.bounds, self._method)
 
     def _answer(self, exchange: Exchange, head: ResponseHead, data: bytes, start: int) -> None:
         length = head.length

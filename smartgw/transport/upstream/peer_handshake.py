@@ -10,6 +10,7 @@ from smartgw.routing.snapshot import VirtualHost
 from smartgw.rules.document import SomeHosts
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.upstream.http1_client import Marking
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
 from smartgw_hosts.pinned_tls import key_of
@@ -21,7 +22,7 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 _PART_OF_KEPT = 0.8
 
 
-class PeerOpening:
+class PeerOpening(Marking):
     """See `Opening` and `Marking` in `smartgw.transport.upstream.http1_client`.
 
     Attributes:
@@ -102,14 +103,15 @@ class PeerOpening:
         assert asked is not None, "only what has a vhost is carried"
         assert kind is not None, "the path says why it goes to a peer"
         assert view is not None, "only a list names peers"
-        assert view.clusters is not None, "only a list names peers"
+        epoch = view.epoch
+        assert epoch is not None, "only a list names peers"
         now = self._loop.time()
         left = int((exchange.until - now) * 1000)
         self._counter += 1
         sealed = sealer.seal(
             kind,
             exchange.downstream.client_address.caller_scheme(request),
-            view.clusters.epoch,
+            epoch,
             exchange.client,
             asked.app_id,
             int(now * 1000) + self._offset_ms,

@@ -55,7 +55,7 @@ def no_descriptors() -> Iterator[None]:
 async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
     """3.11: for a moment only, and who came meanwhile is served by whoever is there."""
     doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting, None, 5.0)
+    await doors.add([bound], Greeting)
     assert await greeted(bound)
     doors.step_aside()
     assert doors.open
@@ -67,7 +67,7 @@ async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
 async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) -> None:
     """3.11: a worker that has none free to accept with tries again until it has."""
     doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting, None, 5.0)
+    await doors.add([bound], Greeting)
     doors.step_aside()
     with no_descriptors():
         await asyncio.sleep(0.2)
@@ -78,7 +78,7 @@ async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) ->
 async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
     """11.1: a generation that has ended accepts nobody, though it was about to."""
     doors = Acceptor(asyncio.get_running_loop())
-    await doors.add([bound], Greeting, None, 5.0)
+    await doors.add([bound], Greeting)
     doors.step_aside()
     doors.close()
     doors.step_aside()
@@ -97,7 +97,7 @@ def test_a_queue_is_accepted_in_batches() -> None:
             return accepted[-1]
 
         acceptor = Acceptor(asyncio.get_running_loop())
-        await acceptor.add([sock], make, None, 5.0)
+        await acceptor.add([sock], make)
         for _ in range(count):
             socket.create_connection(sock.getsockname()).close()
         acceptor.keep_up()

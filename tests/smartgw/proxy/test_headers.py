@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.transport import headers
 from smartgw.transport.forwarded import ForwardedHeaders
-from smartgw_hosts.http.heads import CHUNKED, Bounds, RequestHead, parse_request, parse_response
+from smartgw_hosts.http.heads import (
+    CHUNKED,
+    Bounds,
+    MessageRefused,
+    RequestHead,
+    ResponseHead,
+    parse_request,
+    parse_response,
+)
 
 REMOVED = ("X-Real-IP", "CF-Connecting-IP", "X_Odd_Name")
 NAMES = headers.request_names(REMOVED)
@@ -296,3 +306,45 @@ def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None)
 def test_websocket_accept() -> None:
     """3.6: a 101 is correct when it answers the key (the example of RFC 6455 1.3)."""
     assert headers.websocket_accept(request(KEY)) == b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+
+
+# ---- responses of peers ----
+
+LIMIT_LINES = (
+    *(b"X-RateLimit-Remaining: 599", b"X-RateLimit-Reset: 60"),
+    *(b'RateLimit-Policy: "app";q=600;w=60', b'RateLimit: "app";r=599;t=60'),
+)
+ODD_LINES = (
+    *(b"Content-Length: 3", b"Transfer-Encoding: chunked", b"Vary: Origin", b"Connection: close"),
+    *(b"Connection: RateLimit", b"x-smartgw-answer: epoch=none", b"RateLimit: a\nb", b" folded"),
+    *(b"X-RateLimit-Remaining: 1", b"RateLimit: " + bytes(9_000).replace(b"\0", b"a"), b""),
+)
+
+
+@pytest.mark.parametrize("odd", ODD_LINES, ids=range(len(ODD_LINES)))
+@pytest.mark.parametrize("status", [b"200 OK", b"204 No Content"])
+def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> None:
+    """3.5, 6.2: also when it comes again, wherever a line stands among those of the rate limit."""
+    names, bounds = headers.peer_response_names(), Bounds()
+
+    def read(parse: Callable[..., ResponseHead], head: bytes) -> object:
+        try:
+            found = parse(head, names, bounds, b"GET")
+        except MessageRefused as refused:
+            return refused.status
+        return found.status, found.lines, found.marked, found.noted, found.length, found.keep_alive
+
+    for place in range(len(LIMIT_LINES) + 1):
+        for after in (place, place + 1):
+            lines = (*LIMIT_LINES[:place], odd, *LIMIT_LINES[after:])
+            head = b"\r\n".join((b"HTTP/1.1 " + status, *filter(None, lines)))
+            wanted = read(parse_response, head)
+            assert [read(headers.parse_peer_response, head) for _ in range(3)] == [wanted] * 3
+
+
+def test_the_numbers_of_a_peer_leave_no_trace_in_the_parser() -> None:
+    """4.5: they differ in each response, and would displace the lines that come again."""
+    names, bounds = headers.peer_response_names(), Bounds()
+    head = b"\r\n".join((b"HTTP/1.1 200 OK", b"Content-Length: 3", *LIMIT_LINES))
+    headers.parse_peer_response(head, names, bounds, b"GET")
+    assert list(names.lines) == [b"Content-Length: 3"]

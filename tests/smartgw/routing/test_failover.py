@@ -576,3 +576,11 @@ def test_whatever_happens(runs: Sequence[Run]) -> None:
                 assert attempt.cluster == intended
         if run.then is NextAction.RETURN and run.attempts[-1].place is Place.PEER:
             assert run.read
+
+
+def test_a_remembered_owner_is_that_of_the_requests_own_view() -> None:
+    """4.6: requests with an old list and with a new one may alternate."""
+    failover, without = Failover(), view_of("c1", "c2", "c3", affinity=False)
+    views = (THREE, THREE, without, THREE)
+    assert [failover.owner(view, THEIRS) for view in views] == ["c2", "c2", None, "c2"]
+    assert [failover.owner(THREE, OURS) for _ in range(2)] == [None, None]
