@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from statistics import fmean
 from typing import Any, cast
 
 import uvloop
@@ -167,12 +166,6 @@ class Signer(asyncio.Protocol):
         self._transport.write(out)
 
 
-# How long a first announcement may go unheard before it is said again.
-_UNHEARD = 2.0
-_APPS_AT_ONCE = 10_000
-"""With many more a gateway falls behind and loses messages, which only real hosts repeat."""
-
-
 class Crowd:
     """Many hosts with a key each, announced once and not faster than they are verified."""
 
@@ -195,20 +188,17 @@ class Crowd:
     async def announce(self) -> None:
         """Announce all and wait until the gateway routes to all. Raises RuntimeError."""
         healthy, announced, progress = 0, 0, time.monotonic()
-        at_once = min(AT_ONCE, int(_APPS_AT_ONCE / fmean(map(len, self._plan.apps))))
+        # The gateway listens for clients before it listens to the bus.
+        while not await self._metric("smartgw_bus_connected"):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
         while healthy < len(self._identities):
-            most = min(healthy + at_once, len(self._identities))
+            most = min(healthy + AT_ONCE, len(self._identities))
             while announced < most and self._publish(announced):
                 announced += 1
             await asyncio.sleep(0.1)
-            before = healthy
-            with contextlib.suppress(OSError):
-                healthy = await self._healthy()
+            before, healthy = healthy, await self._metric('smartgw_hosts{state="healthy"}')
             if healthy > before:
                 progress = time.monotonic()
-            elif not healthy and time.monotonic() - progress > _UNHEARD:
-                # The gateway listens for clients before it listens to the bus.
-                announced = 0
             elif time.monotonic() - progress > _PATIENCE:
                 raise RuntimeError(f"{healthy} of {len(self._identities)} hosts became healthy")
 
@@ -233,13 +223,16 @@ class Crowd:
         )
         return self._bus.publish(*encode(message, self._plan.cluster, identity))
 
-    async def _healthy(self) -> int:
+    async def _metric(self, name: str) -> int:
+        """Return a metric of the gateway, or 0 if it does not answer yet."""
         host, port = self._plan.gateway.split(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
-        writer.write(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n")
-        text = (await reader.read()).decode()
-        writer.close()
-        match = re.search(r'^smartgw_hosts\{state="healthy"\} (\d+)', text, re.MULTILINE)
+        text = ""
+        with contextlib.suppress(OSError):
+            reader, writer = await asyncio.open_connection(host, int(port))
+            writer.write(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n")
+            text = (await reader.read()).decode()
+            writer.close()
+        match = re.search(rf"^{re.escape(name)} (\d+)", text, re.MULTILINE)
         return 0 if match is None else int(match[1])
 
 
