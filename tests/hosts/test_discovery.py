@@ -21,7 +21,7 @@ from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry import discovery as listener_module
-from smartgw_hosts.registry.discovery import AT_ONCE, SLOW, Discovery, EnrolmentSource
+from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrolmentSource
 from smartgw_hosts.registry.duplicates import LASTING, TERM
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
@@ -536,3 +536,19 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         assert heard.prober.most == 64
         assert len(heard.batches) < 800
         assert 1 < max(heard.batches) <= AT_ONCE
+
+
+async def test_hosts_with_many_apps_come_one_by_one() -> None:
+    """1.8, 1.4: each has a batch of its own, and one that loses its enrolment overtakes them."""
+    names = [f"h{number}" for number in range(10)]
+    trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
+    async with Nats() as server, ear(server, trust, PoolSettings()) as heard:
+        for name in names:
+            heard.say(Speaker(name, apps=apps))
+        await heard.until(lambda: all(heard.state(name) == HostState.HEALTHY for name in names))
+        heard.history.clear()
+        renewed = FixedTrust(*names[:-1], apps=("app-*",))
+        heard.listener._enrol(renewed.current)
+        await heard.until(lambda: len(heard.history) == len(names))
+        assert heard.history[0] == (names[-1], HostState.UNHEALTHY, "not_enrolled")
+        assert set(heard.batches) == {1}

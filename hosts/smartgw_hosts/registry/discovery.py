@@ -5,11 +5,10 @@ verification or exception ends its loops.
 """
 
 import asyncio
-import itertools
 import logging
 import math
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -29,6 +28,7 @@ from smartgw_hosts.registry.records import (
     Action,
     AskBus,
     HostRecord,
+    HostState,
     Ignored,
     KnownHost,
     Remove,
@@ -58,6 +58,8 @@ BATCH: Final = 0.02
 """Seconds for which changes are collected for one routing table."""
 AT_ONCE: Final = 4
 """Maximum number of changed hosts in one routing table, to limit its cost."""
+MANY_APPS: Final = 100
+"""A host that has or had so many apps ends its batch, for the same reason."""
 PAUSE: Final = 0.001
 """Pause between two routing tables, for requests."""
 MOST_ASKS: Final = 4
@@ -142,7 +144,8 @@ class Discovery:
         self._proofs: set[asyncio.Task[None]] = set()
         self._asks: set[asyncio.Task[object]] = set()
         self._loops: list[asyncio.Task[None]] = []
-        self._changes: dict[str, HostRecord | None] = {}
+        self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
+        self._large: set[str] = set()
         self._flushing: asyncio.TimerHandle | None = None
         self.lag = Lag()
         self.wrong_clocks = WrongClocks()
@@ -290,21 +293,22 @@ class Discovery:
 
     def _changed(self, host_id: str, record: HostRecord | None) -> None:
         self._changes[host_id] = record
+        if record is not None and record.refused_apps and record.state is not HostState.PROVISIONAL:
+            # It may have lost a right, and the others may be thousands (1.4).
+            self._changes.move_to_end(host_id, last=False)
         if self._flushing is None:
             self._flushing = asyncio.get_running_loop().call_later(BATCH, self._flush)
 
     def _flush(self) -> None:
         self._flushing = None
-        changes = dict(itertools.islice(self._changes.items(), AT_ONCE))
-        for host_id in changes:
-            del self._changes[host_id]
+        changes = self._batch()
         records = [record for record in changes.values() if record is not None]
         removed = [host_id for host_id, record in changes.items() if record is None]
         try:
             self._on_update(records, removed)
         except Exception as error:
             # Else a host that is gone would be routed to for ever.
-            self._changes = changes | self._changes
+            self._changes = OrderedDict(changes | self._changes)
             if self._flushing is not None:
                 self._flushing.cancel()
             self._flushing = asyncio.get_running_loop().call_later(RETRY, self._flush)
@@ -312,6 +316,20 @@ class Discovery:
             return
         if self._changes and self._flushing is None:
             self._flushing = asyncio.get_running_loop().call_later(PAUSE, self._flush)
+
+    def _batch(self) -> dict[str, HostRecord | None]:
+        """Take the changes for one routing table."""
+        changes: dict[str, HostRecord | None] = {}
+        while self._changes and len(changes) < AT_ONCE:
+            host_id, record = self._changes.popitem(last=False)
+            changes[host_id] = record
+            if record is not None and len(record.apps) >= MANY_APPS:
+                self._large.add(host_id)
+                break
+            if host_id in self._large:
+                self._large.remove(host_id)
+                break
+        return changes
 
     def _ask(self) -> None:
         if len(self._asks) < MOST_ASKS:  # the pool asks again every few seconds, answered or not
