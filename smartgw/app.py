@@ -46,7 +46,7 @@ from smartgw.processes.reload import Reloads, merge
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
-from smartgw.readiness import Phase, Readiness, judge
+from smartgw.readiness import Filling, Phase, Readiness, judge
 from smartgw.rollouts.service import Rollouts
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
@@ -97,6 +97,7 @@ class SmartGateway:
         self._as_json = as_json
         self._apps: Collection[str] = ()
         self._listened = False
+        self._filling = Filling()
         self._settling: asyncio.TimerHandle | None = None
         self._state = DiscoveryState(settings, pool_settings(settings))
         self._pool = self._state.pool
@@ -396,9 +397,9 @@ class SmartGateway:
         deadline = loop.time() + discovery.heartbeat * discovery.missed + _SETTLE_MARGIN
         plane = self._data_plane
         while not (self._complete and plane.settled and self.dns.known) or (
-            not set(hosts) <= set(self._hosts.routed())
+            plane.behind or not set(hosts) <= set(self._hosts.routed())
         ):
-            if not hosts and self._state.serves() and plane.settled:
+            if not hosts and self._state.serves() and plane.settled and not plane.behind:
                 return
             if loop.time() > deadline:
                 _log.warning("accepting before every host of the generation before is here")
@@ -456,14 +457,17 @@ class SmartGateway:
         """Return what is missing for traffic, and the problems of this gateway (17.1)."""
         workers = None if self._worker_pool is None else self._worker_pool.slots
         problems = judge_problems(self.faults(), self._subject)
+        known, undecided = self._listened or self._state.serves(), self._undecided()
+        if known and not undecided:
+            undecided = self._filling.missing(self._data_plane.behind, time.monotonic())
         return judge(
             phase=self.leaving.phase,
             ending=self.leaving.final,
-            known=self._listened or self._state.serves(),
+            known=known,
             connected=self._bus is not None and self._bus.connected,
             serving=workers is None or any(worker.serving.is_set() for worker in workers),
             without_table=self._state.missing(),
-            undecided=self._undecided(),
+            undecided=undecided,
             problems=[one for one in problems if one.subject.kind in OF_THE_GATEWAY],
             state=None if self._shared is None else self._shared.summary(),
         )

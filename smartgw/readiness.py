@@ -7,6 +7,9 @@ from typing import Any
 
 from smartgw.problems.problem import Problem
 
+FILL_SECONDS = 300.0
+"""The longest wait for a table that is behind: hosts that keep changing could keep it so."""
+
 
 class Phase(StrEnum):
     """The phase of a drain."""
@@ -31,6 +34,18 @@ class Readiness:
     state: Mapping[str, Any] | None = None
 
 
+class Filling:
+    """Waits for the routing table to catch up with the hosts, but only the first time."""
+
+    def __init__(self) -> None:
+        self._until = float("inf")
+
+    def missing(self, behind: bool, now: float) -> tuple[str, ...]:
+        """Return what is missing. Ask when hosts and state are known; `now` is monotonic."""
+        self._until = min(self._until, now + FILL_SECONDS if behind else now)
+        return ("table: the apps of the hosts are taken in",) if now < self._until else ()
+
+
 def judge(
     *,
     phase: Phase,
@@ -50,7 +65,7 @@ def judge(
         known: the routing table is complete, or hosts from before the restart serve.
         serving: a process carries traffic.
         without_table: what is missing for the routing table if it is not known.
-        undecided: why the shared state is not known, or empty.
+        undecided: why the shared state or the hosts are not in force yet, or empty.
         problems: those of this gateway. They never make it unready (17.1).
     """
     missing: list[str] = []

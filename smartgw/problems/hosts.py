@@ -10,6 +10,7 @@ from typing import Final
 from smartgw.problems.counts import add_up
 from smartgw.problems.events import EventKind, EventLog, named
 from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.problems.sharded import ShardedDict
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.messages import MessageFault
@@ -49,8 +50,8 @@ class HostWatch:
         self._events = events
         self._hosts: dict[str, HostRecord] = {}
         self._sick: dict[str, HostRecord] = {}
-        self._healthy: dict[str, int] = {}
-        self._known: dict[str, int] = {}
+        self._healthy: ShardedDict[int] = ShardedDict()
+        self._known: ShardedDict[int] = ShardedDict()
         self._unserved: dict[str, tuple[float, HostRecord]] = {}
         self._missed: dict[str, float] = {}
 
@@ -71,7 +72,8 @@ class HostWatch:
 
     def of_app(self, app_id: str) -> tuple[int, int]:
         """Return how many hosts of an app are healthy, and how many it has."""
-        return self._healthy.get(app_id, 0), self._known.get(app_id, 0)
+        healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
+        return healthy.get(app_id, 0), known.get(app_id, 0)
 
     def follow(self, updates: Iterable[HostRecord], removed: Iterable[str], now: float) -> None:
         """Apply changed and removed hosts. `now` is monotonic."""
@@ -95,9 +97,9 @@ class HostWatch:
                 continue
             for app_id in record.apps:
                 touched.setdefault(app_id, record)
-                add_up(self._known, app_id, step)
+                add_up(self._known.shard(app_id), app_id, step)
                 if record.state is HostState.HEALTHY:
-                    add_up(self._healthy, app_id, step)
+                    add_up(self._healthy.shard(app_id), app_id, step)
         for app_id, last in touched.items():
             if app_id in self._healthy:
                 self._unserved.pop(app_id, None)
@@ -224,7 +226,7 @@ class HostWatch:
         first = apps[0] if apps else ""
         if len(apps) > 1:
             return f"Nothing fails yet: the {len(apps)} apps have other hosts."
-        served, known = self._healthy.get(first, 0), self._known.get(first, 0)
+        served, known = self.of_app(first)
         return f"Nothing fails yet: {first} has {served} of {known} hosts."
 
     def _down(self, apps: Sequence[str], *, severe: bool, peers: bool) -> PartFault:

@@ -72,6 +72,8 @@ Endpoints = frozenset[tuple[str, int]]
 
 _SLICE, _FIRST_SLICE = 0.001, 0.01
 """Seconds of a large change of apps before requests have as long, and of the first."""
+_MANY_HOSTS, _GROWTH = 8, 2_000
+"""Hosts that wait, and apps more than ever, from which the collector is kept off the table."""
 _LONG_RULES = 8_192
 """Bytes of rules that take more than some milliseconds to read. 256 KiB take a second."""
 Update = AppUpdate | DomainUpdate | PlatformUpdate
@@ -154,6 +156,8 @@ class LocalDataPlane:
         self._due: dict[str, None] = {}
         self._settling = memory.Settling()
         self._registering: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._stepping: asyncio.TimerHandle | None = None
+        self._most_apps = 0
         self._aside = BackgroundExecutor()
         self._apps: Collection[str] = ()
         self._complete = False
@@ -279,12 +283,17 @@ class LocalDataPlane:
         while not self.settled:  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
+    @property
+    def behind(self) -> bool:
+        """Whether the routing table still lacks some apps of the known hosts."""
+        return self._table.behind
+
     def write_out(self) -> None:
         """Flush all pending writes before other work."""
         self._proxy.flush_queue.end()
 
     def apply(self, updates: Sequence[HostUpdate], removed: Sequence[str]) -> None:
-        """Apply changed and removed hosts."""
+        """Apply changed and removed hosts. They lose requests at once, and gain them in steps."""
         self.write_out()
         self._publish(self._table.apply(updates, removed))
         for host_id in removed:
@@ -459,6 +468,20 @@ class LocalDataPlane:
 
     def _publish(self, snapshot: Snapshot) -> None:
         self._router.snapshot = snapshot
+        if self._table.behind and self._stepping is None:
+            pause = _SLICE if self._listening.accepting else 0
+            self._stepping = asyncio.get_running_loop().call_later(pause, self._step)
+
+    def _step(self) -> None:
+        self._stepping = None
+        self.write_out()
+        self._publish(self._table.step())
+        # A collection took 0.4 s with 130,000 new apps. But garbage of this moment stays for
+        # ever, so a host that only comes and goes must not cause this.
+        apps = len(self.snapshot.apps)
+        if self._table.waiting >= _MANY_HOSTS or apps >= self._most_apps + _GROWTH:
+            self._most_apps = max(self._most_apps, apps)
+            memory.settle()
 
     async def explain(self, question: Question) -> dict[str, Any] | None:
         """Explain how a request would be routed (contract 10.4)."""
@@ -512,8 +535,9 @@ class LocalDataPlane:
 
     async def stop(self) -> None:
         """Abort everything that is still in progress."""
-        if self._registering is not None:
-            self._registering.cancel()
+        for work in (self._registering, self._stepping):
+            if work is not None:
+                work.cancel()
         self._listening.close()
         if self._https is not None:
             await self._https.stop()

@@ -14,7 +14,7 @@ from smartgw import memory
 from smartgw.config.load import Settings
 from smartgw.listeners import ListeningSocket, address_of
 from smartgw.processes.channel import Channel
-from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.processes.data_plane import POLL_SECONDS, LocalDataPlane
 from smartgw.processes.messages import Message, parted
 from smartgw.routing.tunnels import AdmittedTunnel, AskedOpening, EndedTunnel, RefusedTunnel
 from smartgw.telemetry.counters import exported
@@ -47,6 +47,7 @@ class Worker:
         self._judged: dict[int, asyncio.Future[AdmittedTunnel | RefusedTunnel]] = {}
         self._asked: dict[int, asyncio.Future[tuple[bytes | None, bool]]] = {}
         self._questions = 0
+        self._told_behind = False
 
     async def run(self, end: socket.socket) -> None:
         """Carry traffic. `end` is the worker's end of the channel."""
@@ -63,6 +64,8 @@ class Worker:
                 if message["type"] == "stop":
                     break
                 await self._obey(message)
+                if self._data_plane and self._data_plane.behind and not self._told_behind:
+                    self._report()
                 if self._messages.empty():
                     self._channel.behind(False)
         finally:
@@ -131,6 +134,9 @@ class Worker:
             case "clusters":
                 data_plane.follow_clusters(message["view"])
             case "accept":
+                # The other workers serve meanwhile.
+                while data_plane.behind:  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_SECONDS)
                 await data_plane.accept()
                 self._send({"type": "started"})
             case "started":
@@ -201,12 +207,14 @@ class Worker:
         data_plane = self._data_plane
         assert data_plane is not None
         usage = resource.getrusage(resource.RUSAGE_SELF)
+        self._told_behind = data_plane.behind
         self._send(
             {
                 "type": "counters",
                 "counters": exported(data_plane.counters),
                 "log": [data_plane.log.written, data_plane.log.dropped],
                 "traffic": data_plane.log.take_traffic(),
+                "behind": self._told_behind,
                 "memory": memory.resident(),
                 "cpu": usage.ru_utime + usage.ru_stime,
             }

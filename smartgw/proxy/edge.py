@@ -52,5 +52,5 @@ def _find(
         if named is not None and named.tenant == tenant:
             return named
         app_id = snapshot.tenants.get(tenant) or ""
-    vhost = snapshot.apps.get(app_id)
+    vhost = snapshot.public_app(app_id)
     return vhost if vhost is not None and vhost.tenant == tenant else None

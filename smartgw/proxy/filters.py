@@ -171,9 +171,9 @@ class Filters:
             return _of_no_app(exchange, Reason.BAD_HOSTNAME)
         if mark is not None:
             # Its sender has chosen the app. What the hostname means here does not count (15.2).
-            vhost = snapshot.apps.get(mark.app_id)
+            vhost = snapshot.public_app(mark.app_id)
             if vhost is None and (mark.inside or mark.by_route):
-                vhost = snapshot.internal.get(mark.app_id)
+                vhost = snapshot.app(mark.app_id)
             if vhost is None:
                 return Reason.NO_UPSTREAM
             if exchange.routed is not None and exchange.routed.deployed is not None:

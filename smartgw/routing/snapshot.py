@@ -3,7 +3,7 @@
 `table.py` builds the next one.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
@@ -145,6 +145,23 @@ def entries_of(urls: OtherUrls) -> tuple[HostEntry, ...]:
 
 
 @dataclass(frozen=True, eq=False)
+class Placement:
+    """The entry of a host, None if it gets no requests, and the apps that it serves."""
+
+    entry: HostEntry | None
+    apps: frozenset[str]
+
+
+def routed_and_drained(
+    entries: Iterable[HostEntry | None],
+) -> tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]:
+    """Return `hosts`, `shares` and `drained` of a virtual host with these entries."""
+    known = [entry for entry in entries if entry is not None]
+    hosts = tuple([entry for entry in known if not entry.drained])
+    return hosts, shares_of(hosts), tuple([entry for entry in known if entry.drained])
+
+
+@dataclass(frozen=True, eq=False)
 class Snapshot:
     """The routing table at one moment.
 
@@ -158,6 +175,8 @@ class Snapshot:
         own: the gateway's own hostnames, which take precedence over apps (contract 3.3).
         complete: all hosts and registered apps are known, so other hostnames do not exist (11.2).
         tenants: the app of each tenant that has a single one.
+        changing: hosts whose change has not reached all of `apps` and `internal` yet. The methods
+            apply it to what they return, so no request meets a former entry (1.4).
     """
 
     labels: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
@@ -168,6 +187,7 @@ class Snapshot:
     complete: bool = False
     tenants: PersistentMap[str, str] = field(default_factory=PersistentMap)
     internal: PersistentMap[str, VirtualHost] = field(default_factory=PersistentMap)
+    changing: Mapping[str, Placement] = field(default_factory=dict)
     _found: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
     def lookup(self, hostname: bytes) -> VirtualHost | None:
@@ -175,7 +195,7 @@ class Snapshot:
         found = self._found.get(hostname)
         if found is None:
             app_id = self._named(hostname)
-            found = None if app_id is None else self.apps.get(app_id)
+            found = None if app_id is None else self.public_app(app_id)
             if found is not None:
                 if len(self._found) >= _MAX_FOUND:
                     self._found.clear()
@@ -211,4 +231,27 @@ class Snapshot:
 
     def app(self, app_id: str) -> VirtualHost | None:
         """Return the virtual host of an app, or None; O(1)."""
-        return self.apps.get(app_id) or self.internal.get(app_id)
+        return self._present(self.apps.get(app_id) or self.internal.get(app_id))
+
+    def public_app(self, app_id: str) -> VirtualHost | None:
+        """Return the virtual host of an app that is not internal, or None; O(1)."""
+        return self._present(self.apps.get(app_id))
+
+    def _present(self, vhost: VirtualHost | None) -> VirtualHost | None:
+        """Return a virtual host as it is after the changes of its hosts."""
+        if vhost is None or not self.changing:
+            return vhost
+        before = [*vhost.hosts, *vhost.drained]
+        after = [self._entry(host, vhost.app_id) for host in before]
+        if after == before:
+            return vhost
+        hosts, shares, drained = routed_and_drained(after)
+        return VirtualHost(
+            vhost.app_id, hosts, shares, vhost.policy, drained, vhost.name, vhost.tenant
+        )
+
+    def _entry(self, host: HostEntry, app_id: str) -> HostEntry | None:
+        placement = self.changing.get(host.host_id)
+        if placement is None:
+            return host
+        return placement.entry if app_id in placement.apps else None

@@ -2,17 +2,28 @@
 
 The cost of a change depends on its size, not on that of the table. Hostnames come from the app's
 registration or id, never from an announcement (3.3).
+
+A change of hosts that concerns many apps takes several steps. What a host loses, it loses with the
+first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host.
 """
 
+from bisect import bisect_left
+from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
+from typing import Final
 
+from smartgw.problems.sharded import ShardedDict
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.routing.reserved import Reserved, default_label
-from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost, shares_of
+from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
 from smartgw.tenants.records import Secret
 from smartgw_hosts.protocol.enrolment import allows
 from smartgw_hosts.protocol.identity import PublicKey
+
+STEP: Final = 64
+"""Apps whose virtual hosts are built for one Snapshot. That takes about a millisecond."""
+_GONE: Final = Placement(None, frozenset())
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +135,8 @@ class RoutingTable:
     """Applies changes of hosts, apps and domains, and returns the next Snapshot.
 
     With `announced`, apps that are not registered also get a hostname. `replaced` holds the old
-    parts that the present Snapshot does not share; see `MapBuilder`.
+    parts that the present Snapshot does not share; see `MapBuilder`. After a change, call `step`
+    while the table is `behind`.
     """
 
     def __init__(
@@ -136,9 +148,17 @@ class RoutingTable:
     ) -> None:
         self._announced = announced
         self._reserved = Reserved()
-        self._entries: dict[str, HostEntry] = {}
-        self._apps_of: dict[str, frozenset[str]] = {}
-        self._hosts_of: dict[str, set[str]] = {}
+        self._placed: dict[str, Placement] = {}
+        self._waiting: OrderedDict[str, Placement] = OrderedDict()
+        self._changing: dict[str, Placement] = {}
+        self._building: list[str] = []  # the placed hosts to which `_due` belongs
+        self._due: list[str] = []
+        # The ids are sorted. Apps with the same hosts mostly share them, and their entries.
+        self._hosts_of: ShardedDict[tuple[str, ...]] = ShardedDict()
+        self._serving: dict[
+            tuple[str, ...], tuple[tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...]]
+        ] = {}
+        self._complete = False
         self._declared: frozenset[str] = frozenset()
         self._registered: dict[str, AppUpdate] = {}
         self._domains: dict[bytes, str] = {}
@@ -152,19 +172,19 @@ class RoutingTable:
     def declare(self, apps: Collection[str], complete: bool) -> Snapshot:
         """Set the apps that exist without an announcement, and whether the table is complete."""
         apps = frozenset(apps)
-        changed = apps ^ self._declared
-        self._declared = apps
-        return self._next(changed, complete=complete)
+        self._due += apps ^ self._declared
+        self._declared, self._complete = apps, complete
+        return self.step()
 
     def entry(self, host_id: str) -> HostEntry | None:
         """Return the entry of a host, or None if it gets no new requests."""
-        return self._entries.get(host_id)
+        return (self._waiting.get(host_id) or self._placed.get(host_id, _GONE)).entry
 
     def apply(self, updates: Iterable[HostUpdate], removed: Iterable[str]) -> Snapshot:
         """Apply changed and removed hosts. Return the next Snapshot."""
-        changed: set[str] = set()
+        behind = self.behind
         for host_id in removed:
-            changed |= self._place(host_id, None, frozenset())
+            self._queue(host_id, _GONE)
         for host in updates:
             entry = None
             if host.routed or host.drained:
@@ -175,8 +195,34 @@ class RoutingTable:
                     version=host.version.encode(),
                     region=host.region.encode(),
                 )
-            changed |= self._place(host.host_id, entry, frozenset(host.apps))
-        return self._next(changed)
+                old = self.entry(host.host_id)
+                if old is not None and _same(old, entry):
+                    entry = old
+            self._queue(host.host_id, Placement(entry, frozenset(host.apps)))
+        return self._next(()) if behind else self.step()
+
+    @property
+    def behind(self) -> bool:
+        """Whether steps are left."""
+        return bool(self._due or self._waiting)
+
+    @property
+    def waiting(self) -> int:
+        """The number of changed hosts that no step has begun with."""
+        return len(self._waiting)
+
+    def step(self) -> Snapshot:
+        """Build at most `STEP` of the apps that are due. Return the next Snapshot."""
+        if not self._due:
+            self._place_some()
+        apps = self._due[-STEP:]
+        del self._due[-STEP:]
+        if not self._due:
+            for host_id in self._building:
+                if host_id not in self._waiting:
+                    self._changing.pop(host_id, None)
+            self._building.clear()
+        return self._next(apps)
 
     def register(self, updates: Iterable[AppUpdate | DomainUpdate], gone: Iterable[str]) -> None:
         """Apply new, changed and removed apps and domains. They take effect with `publish`.
@@ -230,14 +276,13 @@ class RoutingTable:
         return self._made(draft)
 
     def admit(self) -> Snapshot:
-        """Give hostnames to announced apps that are not registered.
-
-        The cost depends on their number.
-        """
+        """Give hostnames to announced apps that are not registered."""
         if self._announced:
             return self.snapshot
         self._announced = True
-        return self._next(self._hosts_of.keys() | self._declared)
+        self._due += self._hosts_of
+        self._due += self._declared
+        return self.step()
 
     def rename(self, base_domains: Iterable[str], own_hostnames: Iterable[str]) -> Snapshot:
         """Change the base domains and the gateway's own hostnames."""
@@ -255,28 +300,44 @@ class RoutingTable:
                     self._label(draft, label.encode())
         return self._done(now)
 
-    def _place(self, host_id: str, entry: HostEntry | None, apps: frozenset[str]) -> frozenset[str]:
+    def _queue(self, host_id: str, placement: Placement) -> None:
+        """Note the latest change of a host. One that waits already keeps its turn."""
+        self._waiting[host_id] = placement
+        if host_id in self._changing or self._placed.get(host_id, _GONE).entry is not None:
+            self._changing[host_id] = placement
+
+    def _place_some(self) -> None:
+        """Place the hosts that have waited longest, until they have enough apps for a step."""
+        changed: set[str] = set()
+        size = 0
+        while self._waiting and size < STEP:
+            host_id, placement = self._waiting.popitem(last=False)
+            before = self._placed.get(host_id, _GONE)
+            changed |= self._place(host_id, before, placement)
+            size += max(1, len(before.apps), len(placement.apps))
+            self._building.append(host_id)
+        self._due += changed
+
+    def _place(self, host_id: str, before: Placement, after: Placement) -> frozenset[str]:
         """Update the apps of a host. Return the apps whose virtual host changes."""
-        before = self._apps_of.get(host_id, frozenset())
-        old = self._entries.get(host_id)
-        if entry is not None and old is not None and _same(old, entry):
-            entry = old
-        for app in before - apps:
-            hosts = self._hosts_of[app]
-            hosts.discard(host_id)
-            if not hosts:
-                del self._hosts_of[app]
-        for app in apps - before:
-            self._hosts_of.setdefault(app, set()).add(host_id)
-        if apps:
-            self._apps_of[host_id] = apps
+        moved = before.apps ^ after.apps
+        made: dict[int, tuple[str, ...]] = {}
+        for app in moved:
+            shard = self._hosts_of.shard(app)
+            old = shard.get(app, ())
+            hosts = made.get(id(old))
+            if hosts is None:
+                hosts = made[id(old)] = _toggled(old, host_id)
+            if hosts:
+                shard[app] = hosts
+            else:
+                del shard[app]
+        if after.entry is None and not after.apps:
+            self._placed.pop(host_id, None)
         else:
-            self._apps_of.pop(host_id, None)
-        if entry is None:
-            self._entries.pop(host_id, None)
-        else:
-            self._entries[host_id] = entry
-        return before ^ apps if entry is old else before | apps
+            self._placed[host_id] = after
+        self._serving.clear()
+        return moved if after.entry is before.entry else before.apps | after.apps
 
     def _register(self, draft: _Draft, app_id: str, update: AppUpdate | None) -> None:
         before = self._registered.get(app_id)
@@ -336,7 +397,7 @@ class RoutingTable:
         elif before is not None and draft.hostnames.get(hostname) == before:
             draft.hostnames.drop(hostname)
 
-    def _next(self, apps: Iterable[str], *, complete: bool | None = None) -> Snapshot:
+    def _next(self, apps: Iterable[str]) -> Snapshot:
         """Return the Snapshot after a change of these apps."""
         now, coming = _Draft(self.snapshot), self._draft
         for app_id in apps:
@@ -347,13 +408,13 @@ class RoutingTable:
                 self._label(coming, label)
             if coming is None or label not in coming.pending:
                 self._label(now, label)
-        return self._done(now, complete)
+        return self._done(now)
 
-    def _done(self, draft: _Draft, complete: bool | None = None) -> Snapshot:
-        self.snapshot = self._made(draft, complete)
+    def _done(self, draft: _Draft) -> Snapshot:
+        self.snapshot = self._made(draft)
         return self.snapshot
 
-    def _made(self, draft: _Draft, complete: bool | None = None) -> Snapshot:
+    def _made(self, draft: _Draft) -> Snapshot:
         before = self.snapshot
         return Snapshot(
             draft.labels.done(),
@@ -361,9 +422,10 @@ class RoutingTable:
             draft.apps.done(),
             before.bases,
             before.own,
-            before.complete if complete is None else complete,
+            self._complete and (before.complete or not self.behind),
             draft.tenants.done(),
             draft.internal.done(),
+            self._changing.copy(),
         )
 
     def _label(self, draft: _Draft, label: bytes) -> None:
@@ -397,18 +459,28 @@ class RoutingTable:
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)
             return
-        found = (self._entries.get(host_id) for host_id in sorted(self._hosts_of.get(app_id, ())))
-        known = [entry for entry in found if entry is not None]
-        entries = tuple(entry for entry in known if not entry.drained)
-        drained = tuple(entry for entry in known if entry.drained)
+        hosts = self._hosts_of.shard(app_id).get(app_id, ())
+        serving = self._serving.get(hosts)
+        if serving is None:
+            found = [self._placed[host_id].entry for host_id in hosts]
+            serving = self._serving[hosts] = routed_and_drained(found)
+        entries, shares, drained = serving
         policy, name, tenant = DEFAULT_POLICY, b"", ""
         if registered is not None:
             policy, tenant = registered.policy, registered.tenant
             name = registered.label or next(iter(registered.hostnames), b"")
-        vhost = VirtualHost(app_id, entries, shares_of(entries), policy, drained, name, tenant)
+        vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant)
         internal = policy.terms is not None and policy.terms.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
+
+
+def _toggled(hosts: tuple[str, ...], host_id: str) -> tuple[str, ...]:
+    """Return sorted ids without this one if they have it, else with it."""
+    at = bisect_left(hosts, host_id)
+    if hosts[at : at + 1] == (host_id,):
+        return hosts[:at] + hosts[at + 1 :]
+    return (*hosts[:at], host_id, *hosts[at:])
 
 
 def _same(one: HostEntry, other: HostEntry) -> bool:

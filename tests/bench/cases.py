@@ -208,6 +208,11 @@ class Crowd:
         return [f"app-{number}.{BASE_DOMAIN}" for number in range(self.routes)]
 
     @property
+    def last(self) -> str:
+        """The hostname that a gateway learns last."""
+        return f"app-{self.routes - 1}.{BASE_DOMAIN}"
+
+    @property
     def asked(self) -> list[str]:
         """The hostnames that requests go to."""
         return [f"{app}.{BASE_DOMAIN}" for apps in self.apps[:HOT_HOSTS] for app in apps]

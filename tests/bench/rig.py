@@ -189,7 +189,7 @@ class Rig:
             wait_for(
                 lambda running=running: _answers(running),  # type: ignore[misc]
                 self._children,
-                READY_SECONDS,
+                CROWD_SECONDS if _is_ours_with_crowd(running) else READY_SECONDS,
                 f"an answer through {running.proxy.name}",
             )
         if dialled:
@@ -280,8 +280,9 @@ class Rig:
         assert running.crowd is not None
         apps = [list(apps) for apps in running.crowd.apps]
         # The hosts that get no requests need no nginx: the signer proves them by itself.
+        served = {*range(HOT_HOSTS), len(apps) - 1}
         ports = [
-            self._upstream if number < HOT_HOSTS else self._signer for number in range(len(apps))
+            self._upstream if number in served else self._signer for number in range(len(apps))
         ]
         return CrowdPlan(
             cluster=running.site.cluster,
@@ -352,7 +353,7 @@ def _listens(port: int) -> bool:
 
 def _answers(running: Running, hostname: str = HOSTNAME) -> bool:
     """Whether a hostname, or the last of a crowd's, reaches what is behind it."""
-    hostname = running.crowd.asked[-1] if running.crowd else hostname
+    hostname = running.crowd.last if running.crowd else hostname
     with contextlib.suppress(OSError), Asker(running.port, hostname) as asker:
         asker.ask()
         return asker.take()

@@ -239,6 +239,21 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     await until(lambda: len(rig.traffic.snapshot.apps) == 0)
 
 
+async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
+    """1.8, 1.4: a request passes, and a host is cut, before the table has all apps."""
+    rig.traffic.apply([update("h", rig.address(0))], ())
+    apps = tuple(f"app-{number}" for number in range(1000))
+    rig.traffic.apply([update(f"h{n}", rig.address(1), apps=apps) for n in range(200)], ())
+    assert await rig.ask() == 200
+    rig.free.clear()
+    answer = asyncio.create_task(rig.ask())
+    await until(lambda: rig.begun == 2)
+    rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
+    assert (await answer, await rig.ask()) == (502, 503)
+    await until(lambda: len(rig.traffic.snapshot.apps) > len(apps))
+    assert rig.traffic.behind
+
+
 async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
     """15.15: rules of an app take a second to read at most, and keep no request waiting."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}"}]} for n in range(700)]

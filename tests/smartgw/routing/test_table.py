@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from smartgw.callers.terms import AppTerms
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
-from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
+from smartgw.routing.table import STEP, AppUpdate, HostUpdate, RoutingTable
 from smartgw.rules.document import SomeHosts
 from smartgw_hosts.protocol.identity import Identity
 
@@ -48,6 +48,13 @@ def make(*own: str) -> RoutingTable:
 def hosts(route: VirtualHost | None) -> list[str] | None:
     """The ids of a route's hosts, None for no route."""
     return None if route is None else [entry.host_id for entry in route.hosts]
+
+
+def caught_up(made: RoutingTable) -> Snapshot:
+    """Take all steps that are left."""
+    while made.behind:
+        made.step()
+    return made.snapshot
 
 
 def test_exactly_one_label() -> None:
@@ -384,15 +391,26 @@ def shown(snapshot: Snapshot) -> dict[bytes, tuple[str, AppPolicy, list[tuple[st
     }
 
 
-@given(st.lists(STEPS, max_size=12), st.data())
+@given(st.lists(STEPS, max_size=12), st.sampled_from([1, 3, STEP]), st.data())
 def test_same_as_a_dict(
     steps: list[tuple[list[HostUpdate], list[str]] | set[str] | AppUpdate | str],
+    size: int,
     data: st.DataObject,
 ) -> None:
     """1.9, 3.8: the table answers as a dict would, in how many parts it was told of a change.
 
-    And a Snapshot that was taken before stays what it was.
+    And a Snapshot that was taken before stays what it was. None has a former entry of a host.
     """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("smartgw.routing.table.STEP", size)
+        compare(steps, data)
+
+
+def compare(
+    steps: list[tuple[list[HostUpdate], list[str]] | set[str] | AppUpdate | str],
+    data: st.DataObject,
+) -> None:
+    """Tell a table and the model the same changes."""
     made, model = make("api.apps.test"), Model()
     taken: list[tuple[Snapshot, object]] = []
     for step in steps:
@@ -410,8 +428,15 @@ def test_same_as_a_dict(
                     model.hosts.pop(host_id, None)
                 model.hosts.update({host.host_id: host for host in updates})
                 made.apply(updates, removed)
+        for _ in range(data.draw(st.integers(1, 3))):
+            for vhost in filter(None, map(made.snapshot.app, made.snapshot.apps)):
+                for entry in vhost.hosts:
+                    assert entry is made.entry(entry.host_id)
+                    assert vhost.app_id in model.hosts[entry.host_id].apps
+            made.step()
         if data.draw(st.booleans()):
-            snapshot = made.publish()
+            made.publish()
+            snapshot = caught_up(made)
             expected = model.routes()
             assert shown(snapshot) == expected
             names = [f"{app}.{base}" for app in "abcdeB" for base in BASES]
@@ -458,7 +483,8 @@ def test_ten_thousand_hosts() -> None:
     """1.8: 10,000 hosts with an app each and one that all serve; a change costs the change."""
     made = make()
     updates = [update(f"h{n:05}", f"app-{n}", "all", weight=1 + n % 3) for n in range(10_000)]
-    snapshot = made.apply(updates, [])
+    made.apply(updates, [])
+    snapshot = caught_up(made)
     assert len(routes(snapshot)) == 2 * 10_001
     assert hosts(snapshot.lookup(b"app-4711.apps.test")) == ["h04711"]
     everyone = snapshot.lookup(b"all.apps.test")
@@ -470,9 +496,51 @@ def test_ten_thousand_hosts() -> None:
     assert (time.process_time() - begun) / 400 < 0.001
     assert hosts(small.lookup(b"new-399.apps.test")) == ["x399"]
     assert hosts(small.lookup(b"app-9999.smart-app.example")) == ["h09999"]
-    gone = made.apply([], [f"h{n:05}" for n in range(10_000)])
-    assert len(routes(gone)) == 2 * 400
+    made.apply([], [f"h{n:05}" for n in range(10_000)])
+    assert len(routes(caught_up(made))) == 2 * 400
     assert everyone.hosts[0] == everyone.hosts[0] != HostEntry("h00000", "10.0.0.1:80", KEY, 1)
+
+
+def many(host_id: str) -> HostUpdate:
+    """A host with apps for three steps."""
+    return update(host_id, *(f"{host_id}-{number}" for number in range(3 * STEP)))
+
+
+@pytest.mark.parametrize("cause", ["hosts", "enrolments", "state"])
+def test_many_apps_come_in_steps(cause: str) -> None:
+    """1.8, 11.2: no step builds more than a few apps, and the table is complete after the last."""
+    made = RoutingTable(BASES, (), announced=cause != "state")
+    updates = [many("h1"), many("h2")]
+    if cause == "enrolments":
+        made.declare([app_id for host in updates for app_id in host.apps], False)
+    else:
+        made.apply(updates, [])
+    if cause == "state":
+        caught_up(made)
+        made.admit()
+    taken = [made.snapshot, made.declare(made._declared, True)]
+    while made.behind:
+        taken.append(made.step())
+    assert [len(one.apps) for one in taken] == [STEP * number for number in range(1, 7)]
+    assert [len(routes(one)) for one in taken] == [len(BASES) * len(one.apps) for one in taken]
+    assert [one.complete for one in taken] == [False] * 5 + [True]
+    assert made.apply([many("h3")], []).complete
+
+
+def test_a_host_loses_all_its_apps_at_once() -> None:
+    """1.4: no request finds a host that lost its enrolment, however many others wait."""
+    made, lost = make(), many("h1")
+    made.apply([lost], [])
+    before = caught_up(made)
+    made.apply([many("h2")], [])
+    snapshot = made.apply([replace(lost, apps=(), routed=False, cut=True)], [])
+    assert made.behind
+    for app_id in lost.apps:
+        name = f"{app_id}.apps.test".encode()
+        assert hosts(snapshot.lookup(name)) == hosts(snapshot.lookup_inside(name)) == []
+        assert hosts(before.lookup(name)) == ["h1"]
+    assert not caught_up(made).changing
+    assert made.snapshot.app("h1-0") is None
 
 
 def test_a_host_publishes_no_part_of_a_change() -> None:

@@ -1,0 +1,29 @@
+"""A large mutable map that grows without a pause."""
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final, Generic, TypeVar
+
+V = TypeVar("V")
+
+_SHARDS: Final = 1021
+"""A prime number, so that the hashes within a shard still differ in their low bits."""
+
+
+class ShardedDict(Generic[V]):
+    """Values by name, in many dicts. One dict with 175,000 names took 20 ms to grow."""
+
+    __slots__ = ("_shards",)
+
+    def __init__(self) -> None:
+        self._shards: list[dict[str, V]] = [{} for _ in range(_SHARDS)]
+
+    def shard(self, name: str) -> dict[str, V]:
+        """Return the dict in which to read or change this name."""
+        return self._shards[hash(name) % _SHARDS]
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._shards[hash(name) % _SHARDS]
+
+    def __iter__(self) -> Iterator[str]:
+        return chain.from_iterable(self._shards)
