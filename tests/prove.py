@@ -31,7 +31,9 @@ CHECKS = (
         "`smartgw demo` serves its apps by verified hosts and leaves no process, killed or not.",
         pytest("tests/smartgw/test_demo.py", "tests/smartgw/demo"),
     ),
-    Check("demo-ready", "The demo of one cluster is READY in under 5 s.", drill("ready")),
+    Check(
+        "demo-ready", "The demo is READY in under 5 s, also after an earlier one.", drill("ready")
+    ),
     Check(
         "compile-cost",
         "`smartgw compile` takes at most a quarter of the CPU time and memory of commit 9c40375.",

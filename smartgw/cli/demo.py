@@ -14,12 +14,12 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
 from importlib import resources
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from smartgw.callers.keys import id_in
 from smartgw.cli import CommandError, progress
 from smartgw.cli.demo_domain import add_own_domain
 from smartgw.cli.demo_faults import FAULTS, cause
@@ -66,8 +66,8 @@ MAX_HOSTS = 50
 START_SECONDS = 120.0
 ATTEMPTS = 3
 LOCK_SECONDS = 3.0
-KEY_DAYS = 30
-"""How long the key for the demo's model counts."""
+_KEY_FILE, _KEY_FIELD = "chat.header", "X-Api-Key"
+"""The field that opens the demo's model, for `curl -H @FILE`."""
 _SERVES = re.compile(rb"Server is ready|Ready to accept")
 """What a bus and a store log when they serve."""
 
@@ -149,35 +149,55 @@ class Running:
         self._wait(signals, lambda: all(_ready(cluster) for cluster in self.clusters))
         self._wait(signals, lambda: _registered(self.clusters[0], self.tokens["service"]))
         self._wait(signals, lambda: all(_resolves(cluster) for cluster in self.clusters))
-        self._wait(signals, self._has_key)
+        self._wait(signals, lambda: self._keeps_key() or self._makes_key())
         # Any gateway may pass a request on to any other, so apps are asked when all are ready.
         self._wait(signals, self._serves)
 
-    def dial_out(self) -> None:
-        """Start a host that dials its gateway. Nobody waits for it."""
+    def add_extras(self) -> bool:
+        """Add a host that dials its gateway, and a custom domain. Nobody waits for them.
+
+        Return False while the gateway takes no writes.
+        """
         cluster = self.clusters[0]
+        if not _is_set(cluster, b"smartgw_state_followed"):
+            return False
+        gateway = ApiEndpoint(cluster.internal, self.tokens["service"])
         enrolled = {"key": fresh_key(cluster.seed(LAPTOP)).text, "apps": [LAPTOP_APP]}
         path = f"/api/v3/enrolments/{cluster.cluster_id}/{LAPTOP}"
         with contextlib.suppress(Unreachable):
-            ask(ApiEndpoint(cluster.internal, self.tokens["service"]), "PUT", path, enrolled)
+            ask(gateway, "PUT", path, enrolled)
             command = cluster.laptop_command()
             self.programs[LAPTOP] = self._child(cluster, LAPTOP, command, imported=True)
+        add_own_domain(gateway, APPS[0])
+        return True
 
     def _serves(self) -> bool:
         """Return whether every app responds, or is still suspended from an earlier demo."""
-        key = {"X-Api-Key": self.tokens["key"]}
-        chat = f"{CHAT}.{BASE_DOMAIN}"
         return all(
-            _ask(cluster.http, chat, "/v1/models", key)[0] == 200
+            _opens_model(cluster, self.tokens["key"])
             and all(_answers(cluster, app_id) for app_id in APPS)
             for cluster in self.clusters
         )
 
-    def _has_key(self) -> bool:
+    def _keeps_key(self) -> bool:
+        """Take the key of the last demo, if it still opens the model.
+
+        A new one is a write, and buses that start again take up to 9 s to elect their leaders.
+        """
+        try:
+            field = (self.clusters[0].folder / _KEY_FILE).read_text()
+        except (OSError, ValueError):
+            return False
+        key = field.removeprefix(f"{_KEY_FIELD}: ").strip()
+        if id_in(key) is None or not _opens_model(self.clusters[0], key):
+            return False
+        self.tokens["key"] = key
+        return True
+
+    def _makes_key(self) -> bool:
         """Register the demo's model, and make a key for it. Return whether that worked."""
         gateway = ApiEndpoint(self.clusters[0].internal, self.tokens["service"])
-        ends = datetime.now(UTC) + timedelta(days=KEY_DAYS)
-        wanted = {"apps": [CHAT], "labels": {"of": "demo"}, "expires": ends.isoformat()}
+        wanted = {"apps": [CHAT], "labels": {"of": "demo"}}
         try:
             made = [
                 ask(gateway, "PUT", f"/api/v3/apps/{app_id}", record, {"If-None-Match": "*"})
@@ -250,8 +270,7 @@ class Running:
     def tell(self, folder: Path) -> None:
         """Write demo.json, the field that opens the demo's model, and rules to try."""
         write_private(folder / "demo.json", json.dumps(self.describe(), indent=2) + "\n")
-        # For `curl -H @FILE`.
-        write_private(folder / "chat.header", f"X-Api-Key: {self.tokens['key']}\n")
+        write_private(folder / _KEY_FILE, f"{_KEY_FIELD}: {self.tokens['key']}\n")
         rules = resources.files("smartgw.demo") / "canary.toml"
         write_private(folder / rules.name, rules.read_text())
 
@@ -270,10 +289,15 @@ class Running:
         wait_for(checked, self.children(), START_SECONDS, "an answer of every app")
 
 
+def _is_set(cluster: ClusterLayout, gauge: bytes) -> bool:
+    """Return whether a gauge of the gateway is 1."""
+    answer = _get(cluster.internal, "localhost", "/metrics")
+    return answer is not None and b"\n%b 1\n" % gauge in answer
+
+
 def _listens(cluster: ClusterLayout) -> bool:
     """Return whether the gateway is connected to the bus."""
-    answer = _get(cluster.internal, "localhost", "/metrics")
-    return answer is not None and b"\nsmartgw_bus_connected 1\n" in answer
+    return _is_set(cluster, b"smartgw_bus_connected")
 
 
 def _ready(cluster: ClusterLayout) -> bool:
@@ -323,6 +347,10 @@ def _resolves(cluster: ClusterLayout) -> bool:
         except OSError:
             return False
     return answer[3] & 0xF == 0 and answer[7] == 1
+
+
+def _opens_model(cluster: ClusterLayout, key: str) -> bool:
+    return _ask(cluster.http, f"{CHAT}.{BASE_DOMAIN}", "/v1/models", {_KEY_FIELD: key})[0] == 200
 
 
 def _answers(cluster: ClusterLayout, app_id: str) -> bool:
@@ -382,9 +410,6 @@ def run(args: argparse.Namespace) -> int:
             else:
                 print("\n".join(_introduction(running, args)))
             print("READY", flush=True)
-            running.dial_out()
-            first = running.clusters[0]
-            add_own_domain(ApiEndpoint(first.internal, running.tokens["service"]), APPS[0])
             _watch(running, signals, folder)
         except Interrupted:
             return 1
@@ -430,7 +455,9 @@ def _folder(folder: Path) -> Iterator[None]:
 def _watch(running: Running, signals: Signals, folder: Path) -> None:
     """Wait for a signal. Report each process that ends, and restart them only on request."""
     told: set[Child] = set()
+    whole = False
     while not signals.count:
+        whole = whole or running.add_extras()
         if signals.revive:
             signals.revive = False
             if revived := running.revive():

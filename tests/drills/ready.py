@@ -1,6 +1,6 @@
-"""How soon the demo of one cluster is READY, a few times in a row.
+"""How soon the demo is READY: in a new folder, then again and again in the same one.
 
-`python -m tests.drills.ready [--times 3]`. Prints the slowest; exit code 1 when that is too slow.
+`python -m tests.drills.ready [--times 4]`. Prints the slowest; exit code 1 when that is too slow.
 """
 
 from __future__ import annotations
@@ -18,14 +18,13 @@ MOST_SECONDS = 5.0
 def main(argv: Sequence[str]) -> int:
     """Run the drill."""
     parser = argparse.ArgumentParser("ready", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--times", type=int, default=3)
+    parser.add_argument("--times", type=int, default=4)
     args = parser.parse_args(argv)
     taken: list[float] = []
-    for _ in range(args.times):
-        with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, "-m", "smartgw", "demo", "--dir", folder, "--port", "0"]
+        for _ in range(args.times):
             begun = time.monotonic()
-            command = [sys.executable, "-m", "smartgw", "demo", "--dir", folder, "--port", "0"]
-            command += ["--clusters", "1"]
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
                 assert demo.stdout is not None
                 assert "READY\n" in demo.stdout  # which reads as far as that

@@ -125,7 +125,11 @@ def test_the_tokens_count(demo: Demo) -> None:
 
 
 def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
-    """12.1, 10: the line that it prints suspends an app; a demo that starts again knows of it."""
+    """12.1, 10: the line that it prints suspends an app; a demo that starts again knows of it.
+
+    It also keeps the key for its model, so that READY waits for no write.
+    """
+    keys = set()
     options = ("--port", "0", "--hosts", "1", "--clusters", "1")
 
     def apps(*words: str) -> str:
@@ -147,8 +151,10 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
             if not again:
                 assert "shop is suspended" in apps("suspend", "shop")
             assert status(demo.facts()) == 503
+            keys.add(demo.facts()["tokens"]["key"])
             demo.process.terminate()
             demo.process.communicate(timeout=PATIENCE)
+    assert len(keys) == 1
 
 
 def api(facts: dict[str, Any], path: str, fields: dict[str, str]) -> int:
