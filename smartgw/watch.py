@@ -63,6 +63,8 @@ from smartgw_hosts.tasks import end
 LOOK_SECONDS: Final = 1.0
 NAMES_AT_ONCE: Final = 1000
 """Names of a zone that are looked at before requests have their turn."""
+SLICE_SECONDS: Final = 0.002
+"""For so long faults are searched before requests have their turn."""
 MAX_SHADOWS: Final = 100
 MAX_COUNTED: Final = 10_000
 """Apps whose owner is computed, to say how many an unreachable cluster has."""
@@ -335,7 +337,7 @@ class ProblemWatch:
         self.apps.add(traffic, self._is_registered)
         self.usage.add(traffic.calls)
         await self._follow_clusters()
-        faults = [*self._gateway.faults(), *self._around(now)]
+        faults = await self._search(now)
         for _ in self.traffic.remember():
             await asyncio.sleep(0)
         begun, ended = self._history.follow(judge(faults, self._own), wall)
@@ -363,10 +365,21 @@ class ProblemWatch:
         desired = self._gateway.desired
         return desired is None or desired.app(app_id) is not None
 
-    def _around(self, now: float) -> Iterator[PartFault]:
-        """Yield the faults of hosts, apps, domains and other gateways."""
+    async def _search(self, now: float) -> list[PartFault]:
+        """Return all faults. Requests go on while the apps of lost hosts are looked at."""
+        faults = list(self._gateway.faults())
+        since = time.monotonic()
+        for fault in self._of_hosts(now):
+            if fault is not None:
+                faults.append(fault)
+            if time.monotonic() - since >= SLICE_SECONDS:
+                await asyncio.sleep(0)
+                since = time.monotonic()
+        return [*faults, *self._around(now)]
+
+    def _of_hosts(self, now: float) -> Iterator[PartFault | None]:
+        """See `HostWatch.faults`."""
         gateway, view, desired = self._gateway, self._gateway.view, self._gateway.desired
-        window = gateway.settings.rates.requests
 
         def owns(app_id: str) -> bool:
             return view.owner(app_id) in (None, self._cluster)
@@ -374,6 +387,26 @@ class ProblemWatch:
         def expected(app_id: str) -> bool:
             app = None if desired is None else desired.app(app_id)
             return app is not None and app.state is AppState.ACTIVE
+
+        def needs_hosts(app_id: str) -> bool:
+            # Rules may send all requests elsewhere, and a catalogue always does.
+            if desired is None or (app := desired.app(app_id)) is None:
+                return False
+            return desired.rules(app_id) is None and not (app.terms and app.terms.catalogue)
+
+        return self.hosts.faults(
+            now,
+            skewed=gateway.skewed(),
+            owns=owns,
+            expected=expected,
+            peers=view.failover and bool(view.peers),
+            duplicates=gateway.duplicates(),
+            missed=filter(needs_hosts, self.traffic.missed()),
+        )
+
+    def _around(self, now: float) -> Iterator[PartFault]:
+        """Yield the faults of traffic, domains and other gateways."""
+        desired, window = self._gateway.desired, self._gateway.settings.rates.requests
 
         def suspended(app_id: str) -> bool:
             app = None if desired is None else desired.app(app_id)
@@ -383,21 +416,6 @@ class ProblemWatch:
             app = None if desired is None else desired.app(app_id)
             return window if app is None or app.limit is None else app.limit
 
-        def needs_hosts(app_id: str) -> bool:
-            # Rules may send all requests elsewhere, and a catalogue always does.
-            if desired is None or (app := desired.app(app_id)) is None:
-                return False
-            return desired.rules(app_id) is None and not (app.terms and app.terms.catalogue)
-
-        yield from self.hosts.faults(
-            now,
-            skewed=gateway.skewed(),
-            owns=owns,
-            expected=expected,
-            peers=view.failover and bool(view.peers),
-            duplicates=gateway.duplicates(),
-            missed=filter(needs_hosts, self.traffic.missed()),
-        )
         yield from self.traffic.faults(now, limit_of, suspended)
         yield from self._shadowed(desired)
         yield from self._unreachable()

@@ -1,14 +1,16 @@
 """Finds lost and unproven hosts, and apps that no host serves.
 
-It follows the changes of the pool, so that its cost does not depend on the number of hosts.
+It follows the changes of the pool, so that healthy hosts cost a search nothing. The apps of the
+others are looked at in steps.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Final
 
 from smartgw.problems.counts import add_up
-from smartgw.problems.events import EventKind, EventLog, named
+from smartgw.problems.events import SHOWN, EventKind, EventLog, named
 from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
 from smartgw.problems.sharded import ShardedDict
 from smartgw_hosts.protocol.addresses import parse_address
@@ -18,6 +20,8 @@ from smartgw_hosts.registry.records import HostRecord, HostState
 
 RESTART_SECONDS: Final = 10.0
 """An app whose hosts all left in order may be restarting for so long."""
+STEP: Final = 500
+"""Apps that a search looks at in one step."""
 
 _VERIFICATION: Final = "verification: "
 _IMPOSTORS: Final = frozenset(
@@ -125,8 +129,8 @@ class HostWatch:
         peers: bool,
         duplicates: Iterable[tuple[str, str]] = (),
         missed: Iterable[str] = (),
-    ) -> Iterator[PartFault]:
-        """Yield the faults of hosts and apps.
+    ) -> Iterator[PartFault | None]:
+        """Yield the faults of hosts and apps, and None between steps. Hosts may change meanwhile.
 
         Args:
             skewed: hosts whose messages are ignored because of their clock.
@@ -147,23 +151,31 @@ class HostWatch:
         if skewed:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
             yield PartFault(ProblemId.CLOCK_SKEW, facts, self._subject)
-        explained = {app_id for host_id in wrong for app_id in self._apps_of(host_id)}
+        explained: set[str] = set()
+        for some in _in_steps(chain.from_iterable(map(self._apps_of, wrong))):
+            explained.update(some)
+            yield None
         for reason, records in sorted(by_reason.items()):
             if reason in _QUIET:
                 continue
             if reason in _UNTRUSTED:
                 yield _untrusted(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                explained.update(app_id for one in lost for app_id in one.apps)
-                yield from self._lost(reason, lost, owns, peers)
-        down: defaultdict[tuple[str, bool], list[str]] = defaultdict(list)
-        for app_id, (since, last) in list(self._unserved.items()):
-            if app_id not in self._known and not expected(app_id):
-                del self._unserved[app_id]
-            elif now - since >= RESTART_SECONDS and app_id not in explained and expected(app_id):
-                down[last.host_id, owns(app_id)].append(app_id)
-        for (_, severe), apps in down.items():
-            yield self._down(sorted(apps), severe=severe, peers=peers)
+                yield from self._lost(reason, lost, explained, owns, peers)
+        down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
+        for some in _in_steps(list(self._unserved)):
+            for app_id in some:
+                if app_id in explained or app_id not in self._unserved:
+                    continue
+                since, last = self._unserved[app_id]
+                if not expected(app_id):
+                    if app_id not in self._known:
+                        del self._unserved[app_id]
+                elif now - since >= RESTART_SECONDS:
+                    down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
+            yield None
+        for (_, severe), (last, apps) in down.items():
+            yield self._down(last, sorted(apps), severe=severe, peers=peers)
         # Only its requests show an app that never had a host here, or none since the last start.
         self._missed = {
             app_id: self._missed.get(app_id, now)
@@ -183,15 +195,31 @@ class HostWatch:
         return Subject(SubjectKind.CLUSTER, self._cluster)
 
     def _lost(
-        self, reason: str, records: Sequence[HostRecord], owns: Owns, peers: bool
-    ) -> Iterator[PartFault]:
-        """Yield one fault for all hosts with one reason. Impostors each have their own."""
+        self,
+        reason: str,
+        records: Sequence[HostRecord],
+        explained: set[str],
+        owns: Owns,
+        peers: bool,
+    ) -> Iterator[PartFault | None]:
+        """Yield one fault for all hosts with one reason, and add their apps to `explained`.
+
+        Impostors each have their own fault.
+        """
         groups = [[record] for record in records] if reason in _IMPOSTORS else [records]
         for group in groups:
-            apps = sorted({app_id for record in group for app_id in record.apps})
-            down = [app_id for app_id in apps if app_id not in self._healthy]
-            severe = any(owns(app_id) for app_id in down)
-            affects = frozenset(Subject(SubjectKind.APP, app_id) for app_id in apps)
+            apps: set[str] = set()
+            down: list[str] = []
+            severe = False
+            for some in _in_steps(chain.from_iterable(record.apps for record in group)):
+                new = set(some) - apps
+                apps |= new
+                explained |= new
+                found = self._unserved.keys() & new
+                # Only the first ones are named.
+                down += found if len(down) >= SHOWN else sorted(found)
+                severe = severe or any(map(owns, found))
+                yield None
             severity = Severity.CRITICAL if severe else Severity.WARNING
             facts: dict[str, object] = {"effect": self._effect(apps, down, severe, peers)}
             if reason in _IMPOSTORS:
@@ -204,7 +232,7 @@ class HostWatch:
                     "why": f"it answered with {host.detail}" if host.detail else what,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
-                yield PartFault(ProblemId.HOST_UNPROVEN, facts, subject, severity, affects=affects)
+                yield PartFault(ProblemId.HOST_UNPROVEN, facts, subject, severity, apps=apps)
                 continue
             reasons = sorted({one.reason.removeprefix(_VERIFICATION) for one in group})
             addresses = sorted(one.address.partition("://")[2] for one in group if one.address)
@@ -218,20 +246,19 @@ class HostWatch:
                 "at": f" ({named(addresses)})" if addresses else "",
                 "why": ", ".join(reasons),
             }
-            yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, affects=affects)
+            yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, apps=apps)
 
-    def _effect(self, apps: list[str], down: list[str], severe: bool, peers: bool) -> str:
+    def _effect(self, apps: set[str], down: list[str], severe: bool, peers: bool) -> str:
         if down:
             return _without_host(named(down), severe, peers)
-        first = apps[0] if apps else ""
+        first = next(iter(apps), "")
         if len(apps) > 1:
             return f"Nothing fails yet: the {len(apps)} apps have other hosts."
         served, known = self.of_app(first)
         return f"Nothing fails yet: {first} has {served} of {known} hosts."
 
-    def _down(self, apps: Sequence[str], *, severe: bool, peers: bool) -> PartFault:
+    def _down(self, last: HostRecord, apps: list[str], *, severe: bool, peers: bool) -> PartFault:
         """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
-        _, last = self._unserved[apps[0]]
         address, names = last.address.partition("://")[2], named(apps)
         machine = address.rpartition(":")[0] or "its machine"
         effect = _without_host(names, severe, peers)
@@ -259,6 +286,12 @@ class HostWatch:
         }
         subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, subject)
+
+
+def _in_steps(apps: Iterable[str]) -> Iterator[list[str]]:
+    rest = iter(apps)
+    while some := list(islice(rest, STEP)):
+        yield some
 
 
 def _without_host(apps: str, severe: bool, peers: bool) -> str:

@@ -11,6 +11,7 @@ from smartgw.problems.problem import (
     Problem,
     ProblemId,
     Subject,
+    SubjectKind,
     urgency,
 )
 
@@ -45,6 +46,9 @@ def judge(faults: Iterable[PartFault], own: Subject) -> tuple[Problem, ...]:
         found.setdefault((fault.id, fault.subject or own), fault)
     explained = {one for fault in found.values() for one in EXPLAINS.get(fault.id, ())}
     affected = {one for fault in found.values() for one in fault.affects}
+    apps = {subject.name for _, subject in found if subject.kind is SubjectKind.APP}
+    for fault in found.values():
+        affected.update(Subject(SubjectKind.APP, app_id) for app_id in apps & fault.apps)
     causes = (
         (subject, fault)
         for (kind, subject), fault in found.items()

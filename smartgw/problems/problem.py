@@ -1,6 +1,7 @@
 """The values of this package: a fault that a part reports, and the problem that operators read."""
 
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -138,6 +139,7 @@ class PartFault:
         severity: None for that of the catalogue.
         requests: how many requests it has affected, to sort by.
         affects: other subjects whose problems this one explains.
+        apps: like `affects`, but the ids of apps, which may be very many.
         alone: it cannot follow from a problem of the whole gateway.
     """
 
@@ -147,6 +149,7 @@ class PartFault:
     severity: Severity | None = None
     requests: int = 0
     affects: frozenset[Subject] = frozenset()
+    apps: AbstractSet[str] = frozenset()
     alone: bool = False
 
 

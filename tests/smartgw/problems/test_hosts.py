@@ -1,14 +1,15 @@
 """What is told of lost hosts, and of apps without one."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.events import EventLog
-from smartgw.problems.hosts import RESTART_SECONDS, HostWatch
+from smartgw.problems.hosts import RESTART_SECONDS, STEP, HostWatch
 from smartgw.problems.judge import judge
-from smartgw.problems.problem import Problem
+from smartgw.problems.problem import PartFault, Problem
 from smartgw.problems.traffic import TrafficWatch
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState
@@ -35,7 +36,7 @@ def problems(
     faults = watch.faults(
         now, skewed=skewed, owns=lambda app: owner, expected=lambda app: True, peers=True
     )
-    return list(judge(faults, GATEWAY))
+    return list(judge(filter(None, faults), GATEWAY))
 
 
 def test_a_host_with_two_processes() -> None:
@@ -48,7 +49,7 @@ def test_a_host_with_two_processes() -> None:
         peers=False,
         duplicates=[("h1", "http://10.0.0.6:9000")],
     )
-    (problem,) = judge(faults, GATEWAY)
+    (problem,) = judge(filter(None, faults), GATEWAY)
     assert problem.message == "Two processes are h1: an older one still runs at 10.0.0.6:9000."
 
 
@@ -147,7 +148,7 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
             peers=True,
             missed=traffic.missed(),
         )
-        return [f"{one.severity} {one.message}" for one in judge(faults, GATEWAY)]
+        return [f"{one.severity} {one.message}" for one in judge(filter(None, faults), GATEWAY)]
 
     assert told(0.0) == []
     assert told(RESTART_SECONDS) == [
@@ -185,3 +186,33 @@ def test_strangers_are_no_hosts_of_an_app() -> None:
     watch.follow([replace(host("x", "not_enrolled"), verified_at=None)], [], 0.0)
     (problem,) = problems(watch, 100.0)
     assert (problem.id, problem.severity) == ("host_not_enrolled", "info")
+
+
+@pytest.mark.parametrize("reason", ["lease_expired", "left"])
+def test_many_apps_are_looked_at_in_steps(reason: str) -> None:
+    """1.8, 17.2, 17.3: all count, the last one decides the severity, and hosts may return."""
+    watch, asked = HostWatch("east", EventLog()), list[str]()
+    apps = tuple(f"app-{number:04}" for number in range(3 * STEP))
+    for how in ("verified", reason):
+        watch.follow([replace(host("h0", how), apps=apps)], [], 0.0)
+
+    def owns(app_id: str) -> bool:
+        asked.append(app_id)
+        return app_id == apps[-1]
+
+    def search() -> Iterator[PartFault | None]:
+        return watch.faults(100.0, skewed=(), owns=owns, expected=lambda app: True, peers=False)
+
+    faults = []
+    for fault in search():
+        assert len(asked) <= STEP
+        asked.clear()
+        faults.append(fault)
+    told = judge(filter(None, faults), GATEWAY)
+    assert told[0].severity == "critical"
+    assert f"app-0004 and {len(apps) - 4 - len(told)} more" in told[-1].effect
+    begun = search()
+    next(begun)
+    watch.follow([replace(host("h0"), apps=apps)], [], 100.0)
+    assert len(list(filter(None, begun))) == 1
+    assert problems(watch, 101.0) == []

@@ -41,7 +41,7 @@ LOST = PartFault(
         "at": "",
     },
     Subject(SubjectKind.CLUSTER, "east"),
-    affects=frozenset({SHOP}),
+    apps={SHOP.name},
 )
 
 
