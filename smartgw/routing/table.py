@@ -4,7 +4,8 @@ The cost of a change depends on its size, not on that of the table. Hostnames co
 registration or id, never from an announcement (3.3).
 
 A change of hosts that concerns many apps takes several steps. What a host loses, it loses with the
-first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host.
+first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host. Small
+changes overtake large ones, so that hosts with many apps keep no other waiting.
 """
 
 from bisect import bisect_left
@@ -150,6 +151,7 @@ class RoutingTable:
         self._reserved = Reserved()
         self._placed: dict[str, Placement] = {}
         self._waiting: OrderedDict[str, Placement] = OrderedDict()
+        self._small: OrderedDict[str, int] = OrderedDict()  # of these, with the number of apps
         self._changing: dict[str, Placement] = {}
         self._building: list[str] = []  # the placed hosts to which `_due` belongs
         self._due: list[str] = []
@@ -302,27 +304,34 @@ class RoutingTable:
 
     def _queue(self, host_id: str, placement: Placement) -> None:
         """Note the latest change of a host. One that waits already keeps its turn."""
+        before = self._placed.get(host_id, _GONE)
         self._waiting[host_id] = placement
-        if host_id in self._changing or self._placed.get(host_id, _GONE).entry is not None:
+        if (apps := len(_concerned(before, placement))) <= STEP:
+            self._small[host_id] = apps
+        else:
+            self._small.pop(host_id, None)
+        if host_id in self._changing or before.entry is not None:
             self._changing[host_id] = placement
 
     def _place_some(self) -> None:
-        """Place the hosts that have waited longest, until they have enough apps for a step."""
+        """Place small changes for one step, and the change that has waited longest."""
         changed: set[str] = set()
         size = 0
-        while self._waiting and size < STEP:
-            host_id, placement = self._waiting.popitem(last=False)
-            before = self._placed.get(host_id, _GONE)
-            changed |= self._place(host_id, before, placement)
-            size += max(1, len(before.apps), len(placement.apps))
-            self._building.append(host_id)
+        while self._small and size < STEP:
+            host_id, apps = self._small.popitem(last=False)
+            changed |= self._place(host_id)
+            size += max(1, apps)
+        if self._waiting:
+            self._due += self._place(next(iter(self._waiting))) - changed
         self._due += changed
 
-    def _place(self, host_id: str, before: Placement, after: Placement) -> frozenset[str]:
-        """Update the apps of a host. Return the apps whose virtual host changes."""
-        moved = before.apps ^ after.apps
+    def _place(self, host_id: str) -> frozenset[str]:
+        """Update the apps of a waiting host. Return the apps whose virtual host changes."""
+        before, after = self._placed.get(host_id, _GONE), self._waiting.pop(host_id)
+        self._small.pop(host_id, None)
+        self._building.append(host_id)
         made: dict[int, tuple[str, ...]] = {}
-        for app in moved:
+        for app in before.apps ^ after.apps:
             shard = self._hosts_of.shard(app)
             old = shard.get(app, ())
             hosts = made.get(id(old))
@@ -337,7 +346,7 @@ class RoutingTable:
         else:
             self._placed[host_id] = after
         self._serving.clear()
-        return moved if after.entry is before.entry else before.apps | after.apps
+        return _concerned(before, after)
 
     def _register(self, draft: _Draft, app_id: str, update: AppUpdate | None) -> None:
         before = self._registered.get(app_id)
@@ -473,6 +482,11 @@ class RoutingTable:
         internal = policy.terms is not None and policy.terms.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
+
+
+def _concerned(before: Placement, after: Placement) -> frozenset[str]:
+    """Return the apps whose virtual host changes with a host."""
+    return before.apps ^ after.apps if after.entry is before.entry else before.apps | after.apps
 
 
 def _toggled(hosts: tuple[str, ...], host_id: str) -> tuple[str, ...]:

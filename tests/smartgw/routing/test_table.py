@@ -527,6 +527,21 @@ def test_many_apps_come_in_steps(cause: str) -> None:
     assert made.apply([many("h3")], []).complete
 
 
+def test_a_small_change_overtakes_large_ones() -> None:
+    """1.8, 3.7: an app whose host is replaced does not wait for all hosts with many apps."""
+    made = make()
+    made.apply([update("old", "shop")], [])
+    made.apply([many(f"h{number}") for number in range(20)], [])
+    made.apply([update("new", "shop")], ["old"])
+    for _ in range(3):
+        made.step()
+    assert hosts(made.snapshot.app("shop")) == ["new"]
+    for number in range(100):
+        made.apply([update(f"x{one}", f"app-{one}-{number}") for one in range(STEP)], [])
+        made.step()
+    assert hosts(made.snapshot.app("h19-0")) == ["h19"], "nor do these wait for ever"
+
+
 def test_a_host_loses_all_its_apps_at_once() -> None:
     """1.4: no request finds a host that lost its enrolment, however many others wait."""
     made, lost = make(), many("h1")
