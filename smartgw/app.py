@@ -46,7 +46,7 @@ from smartgw.processes.reload import Reloads, merge
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
-from smartgw.readiness import Filling, Phase, Readiness, judge
+from smartgw.readiness import FirstFill, Phase, Readiness, judge
 from smartgw.rollouts.service import Rollouts
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
@@ -97,7 +97,7 @@ class SmartGateway:
         self._as_json = as_json
         self._apps: Collection[str] = ()
         self._listened = False
-        self._filling = Filling()
+        self._first_fill = FirstFill()
         self._settling: asyncio.TimerHandle | None = None
         self._state = DiscoveryState(settings, pool_settings(settings))
         self._pool = self._state.pool
@@ -397,9 +397,9 @@ class SmartGateway:
         deadline = loop.time() + discovery.heartbeat * discovery.missed + _SETTLE_MARGIN
         plane = self._data_plane
         while not (self._complete and plane.settled and self.dns.known) or (
-            plane.behind or not set(hosts) <= set(self._hosts.routed())
+            plane.filling or not set(hosts) <= set(self._hosts.routed())
         ):
-            if not hosts and self._state.serves() and plane.settled and not plane.behind:
+            if not hosts and self._state.serves() and plane.settled and not plane.filling:
                 return
             if loop.time() > deadline:
                 _log.warning("accepting before every host of the generation before is here")
@@ -459,7 +459,7 @@ class SmartGateway:
         problems = judge_problems(self.faults(), self._subject)
         known, undecided = self._listened or self._state.serves(), self._undecided()
         if known and not undecided:
-            undecided = self._filling.missing(self._data_plane.behind, time.monotonic())
+            undecided = self._first_fill.missing(self._data_plane.filling, time.monotonic())
         return judge(
             phase=self.leaving.phase,
             ending=self.leaving.final,

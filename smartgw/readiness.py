@@ -8,7 +8,7 @@ from typing import Any
 from smartgw.problems.problem import Problem
 
 FILL_SECONDS = 300.0
-"""The longest wait for a table that is behind: hosts that keep changing could keep it so."""
+"""The longest wait for a table that fills: hosts that come and go could keep it so."""
 
 
 class Phase(StrEnum):
@@ -34,15 +34,15 @@ class Readiness:
     state: Mapping[str, Any] | None = None
 
 
-class Filling:
+class FirstFill:
     """Waits for the routing table to catch up with the hosts, but only the first time."""
 
     def __init__(self) -> None:
         self._until = float("inf")
 
-    def missing(self, behind: bool, now: float) -> tuple[str, ...]:
+    def missing(self, filling: bool, now: float) -> tuple[str, ...]:
         """Return what is missing. Ask when hosts and state are known; `now` is monotonic."""
-        self._until = min(self._until, now + FILL_SECONDS if behind else now)
+        self._until = min(self._until, now + FILL_SECONDS if filling else now)
         return ("table: the apps of the hosts are taken in",) if now < self._until else ()
 
 

@@ -284,9 +284,9 @@ class LocalDataPlane:
             await asyncio.sleep(POLL_SECONDS)
 
     @property
-    def behind(self) -> bool:
-        """Whether the routing table still lacks some apps of the known hosts."""
-        return self._table.behind
+    def filling(self) -> bool:
+        """Whether the routing table still lacks some apps of hosts that have joined."""
+        return self._table.filling
 
     def write_out(self) -> None:
         """Flush all pending writes before other work."""

@@ -47,7 +47,7 @@ class Worker:
         self._judged: dict[int, asyncio.Future[AdmittedTunnel | RefusedTunnel]] = {}
         self._asked: dict[int, asyncio.Future[tuple[bytes | None, bool]]] = {}
         self._questions = 0
-        self._told_behind = False
+        self._told_filling = False
 
     async def run(self, end: socket.socket) -> None:
         """Carry traffic. `end` is the worker's end of the channel."""
@@ -64,7 +64,7 @@ class Worker:
                 if message["type"] == "stop":
                     break
                 await self._obey(message)
-                if self._data_plane and self._data_plane.behind and not self._told_behind:
+                if self._data_plane and self._data_plane.filling and not self._told_filling:
                     self._report()
                 if self._messages.empty():
                     self._channel.behind(False)
@@ -135,7 +135,7 @@ class Worker:
                 data_plane.follow_clusters(message["view"])
             case "accept":
                 # The other workers serve meanwhile.
-                while data_plane.behind:  # noqa: ASYNC110
+                while data_plane.filling:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_SECONDS)
                 await data_plane.accept()
                 self._send({"type": "started"})
@@ -207,14 +207,14 @@ class Worker:
         data_plane = self._data_plane
         assert data_plane is not None
         usage = resource.getrusage(resource.RUSAGE_SELF)
-        self._told_behind = data_plane.behind
+        self._told_filling = data_plane.filling
         self._send(
             {
                 "type": "counters",
                 "counters": exported(data_plane.counters),
                 "log": [data_plane.log.written, data_plane.log.dropped],
                 "traffic": data_plane.log.take_traffic(),
-                "behind": self._told_behind,
+                "filling": self._told_filling,
                 "memory": memory.resident(),
                 "cpu": usage.ru_utime + usage.ru_stime,
             }

@@ -249,9 +249,9 @@ class WorkerPool:
         return told and all(s.registered_told for s in self.slots if s.serving.is_set())
 
     @property
-    def behind(self) -> bool:
+    def filling(self) -> bool:
         """Whether the routing table of a worker lacked some apps at its last report."""
-        return any(slot.behind for slot in self.slots if slot.serving.is_set())
+        return any(slot.filling for slot in self.slots if slot.serving.is_set())
 
     @property
     def connections(self) -> int:

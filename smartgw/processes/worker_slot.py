@@ -204,7 +204,7 @@ class WorkerSlot:
         self.counted: Mapping[str, Any] = exported(Counters())
         self.traffic = TrafficCounts()
         self.memory = 0
-        self.behind = False
+        self.filling = False
         self._cpu = [0.0, 0.0]
         self._log_lines = ([0, 0], [0, 0])
         self._setup = setup
@@ -487,7 +487,7 @@ class WorkerSlot:
                 traffic = message["traffic"]
                 self.traffic.add(traffic)
                 self.traffic.wrong += traffic.wrong
-                self.memory, self.behind = message["memory"], message["behind"]
+                self.memory, self.filling = message["memory"], message["filling"]
                 self._cpu[0] = message["cpu"]
                 self._answered()
 

@@ -137,7 +137,8 @@ class RoutingTable:
 
     With `announced`, apps that are not registered also get a hostname. `replaced` holds the old
     parts that the present Snapshot does not share; see `MapBuilder`. After a change, call `step`
-    while the table is `behind`.
+    while the table is `behind`. It is `filling` while it lacks apps of hosts that got no requests
+    before, or declared ones. So a host that only changes its apps cannot keep it so.
     """
 
     def __init__(
@@ -152,6 +153,7 @@ class RoutingTable:
         self._placed: dict[str, Placement] = {}
         self._waiting: OrderedDict[str, Placement] = OrderedDict()
         self._small: OrderedDict[str, int] = OrderedDict()  # of these, with the number of apps
+        self._joining: set[str] = set()  # of these, the ones that get no requests yet
         self._changing: dict[str, Placement] = {}
         self._building: list[str] = []  # the placed hosts to which `_due` belongs
         self._due: list[str] = []
@@ -167,6 +169,7 @@ class RoutingTable:
         self._label_holders: dict[bytes, str] = {}
         self._apps_of_tenant: dict[str, set[str]] = {}
         self._draft: _Draft | None = None
+        self.filling = False
         self.replaced: list[object] = []
         self.snapshot = Snapshot()
         self.rename(base_domains, own_hostnames)
@@ -174,7 +177,7 @@ class RoutingTable:
     def declare(self, apps: Collection[str], complete: bool) -> Snapshot:
         """Set the apps that exist without an announcement, and whether the table is complete."""
         apps = frozenset(apps)
-        self._due += apps ^ self._declared
+        self._fill(apps ^ self._declared)
         self._declared, self._complete = apps, complete
         return self.step()
 
@@ -224,6 +227,7 @@ class RoutingTable:
                 if host_id not in self._waiting:
                     self._changing.pop(host_id, None)
             self._building.clear()
+            self.filling = bool(self._joining)
         return self._next(apps)
 
     def register(self, updates: Iterable[AppUpdate | DomainUpdate], gone: Iterable[str]) -> None:
@@ -282,8 +286,7 @@ class RoutingTable:
         if self._announced:
             return self.snapshot
         self._announced = True
-        self._due += self._hosts_of
-        self._due += self._declared
+        self._fill([*self._hosts_of, *self._declared])
         return self.step()
 
     def rename(self, base_domains: Iterable[str], own_hostnames: Iterable[str]) -> Snapshot:
@@ -302,6 +305,10 @@ class RoutingTable:
                     self._label(draft, label.encode())
         return self._done(now)
 
+    def _fill(self, apps: Collection[str]) -> None:
+        self._due += apps
+        self.filling = self.filling or bool(apps)
+
     def _queue(self, host_id: str, placement: Placement) -> None:
         """Note the latest change of a host. One that waits already keeps its turn."""
         before = self._placed.get(host_id, _GONE)
@@ -312,6 +319,9 @@ class RoutingTable:
             self._small.pop(host_id, None)
         if host_id in self._changing or before.entry is not None:
             self._changing[host_id] = placement
+        if before.entry is None and placement.entry is not None:
+            self._joining.add(host_id)
+            self.filling = True
 
     def _place_some(self) -> None:
         """Place small changes for one step, and the change that has waited longest."""
@@ -329,6 +339,7 @@ class RoutingTable:
         """Update the apps of a waiting host. Return the apps whose virtual host changes."""
         before, after = self._placed.get(host_id, _GONE), self._waiting.pop(host_id)
         self._small.pop(host_id, None)
+        self._joining.discard(host_id)
         self._building.append(host_id)
         made: dict[int, tuple[str, ...]] = {}
         for app in before.apps ^ after.apps:
@@ -431,7 +442,7 @@ class RoutingTable:
             draft.apps.done(),
             before.bases,
             before.own,
-            self._complete and (before.complete or not self.behind),
+            self._complete and (before.complete or not self.filling),
             draft.tenants.done(),
             draft.internal.done(),
             self._changing.copy(),

@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.problems.catalogue import described
 from smartgw.problems.problem import PartFault, ProblemId
-from smartgw.readiness import FILL_SECONDS, Filling, Phase, judge
+from smartgw.readiness import FILL_SECONDS, FirstFill, Phase, judge
 from tests.faults_told import GATEWAY
 
 GOOD: dict[str, Any] = {
@@ -48,9 +48,9 @@ def test_what_is_missing_and_what_is_degraded(
         assert all(line.startswith(begin) for line, begin in zip(lines, begins, strict=True))
 
 
-@pytest.mark.parametrize(("behind", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
-def test_waits_once_for_a_table_that_is_behind(behind: bool, seconds: float) -> None:
+@pytest.mark.parametrize(("filling", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
+def test_waits_once_for_a_table_that_fills(filling: bool, seconds: float) -> None:
     """11.2: until it has caught up, but not for ever. Later changes make no gateway unready."""
-    filling = Filling()
-    assert filling.missing(True, 0.0) == ("table: the apps of the hosts are taken in",)
-    assert filling.missing(behind, seconds) == filling.missing(True, seconds + 1) == ()
+    first = FirstFill()
+    assert first.missing(True, 0.0) == ("table: the apps of the hosts are taken in",)
+    assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

@@ -251,7 +251,7 @@ async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
     rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert (await answer, await rig.ask()) == (502, 503)
     await until(lambda: len(rig.traffic.snapshot.apps) > len(apps))
-    assert rig.traffic.behind
+    assert rig.traffic.filling
 
 
 async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:

@@ -437,6 +437,7 @@ def compare(
         if data.draw(st.booleans()):
             made.publish()
             snapshot = caught_up(made)
+            assert (made.filling, snapshot.changing) == (False, {})
             expected = model.routes()
             assert shown(snapshot) == expected
             names = [f"{app}.{base}" for app in "abcdeB" for base in BASES]
@@ -540,6 +541,18 @@ def test_a_small_change_overtakes_large_ones() -> None:
         made.apply([update(f"x{one}", f"app-{one}-{number}") for one in range(STEP)], [])
         made.step()
     assert hosts(made.snapshot.app("h19-0")) == ["h19"], "nor do these wait for ever"
+
+
+def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
+    """11.2: else no gateway that starts would be ready, or answer 404."""
+    made = make()
+    made.apply([many("h1"), many("h2")], [])
+    made.declare((), True)
+    assert made.filling
+    for number in range(20):
+        made.apply([replace(many(f"set-{number}"), host_id="h1")], [])
+        made.step()
+    assert (made.behind, made.filling, made.snapshot.complete) == (True, False, True)
 
 
 def test_a_host_loses_all_its_apps_at_once() -> None:
