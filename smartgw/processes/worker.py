@@ -4,6 +4,7 @@ It follows the messages of the control process, and ends with it.
 """
 
 import asyncio
+import contextlib
 import logging
 import resource
 import signal
@@ -16,6 +17,7 @@ from smartgw.listeners import ListeningSocket, address_of
 from smartgw.processes.channel import Channel
 from smartgw.processes.data_plane import POLL_SECONDS, LocalDataPlane
 from smartgw.processes.messages import Message, parted
+from smartgw.readiness import FILL_SECONDS
 from smartgw.routing.tunnels import AdmittedTunnel, AskedOpening, EndedTunnel, RefusedTunnel
 from smartgw.telemetry.counters import exported
 
@@ -48,6 +50,7 @@ class Worker:
         self._asked: dict[int, asyncio.Future[tuple[bytes | None, bool]]] = {}
         self._questions = 0
         self._told_filling = False
+        self._accepting: asyncio.Task[None] | None = None
 
     async def run(self, end: socket.socket) -> None:
         """Carry traffic. `end` is the worker's end of the channel."""
@@ -69,8 +72,9 @@ class Worker:
                 if self._messages.empty():
                     self._channel.behind(False)
         finally:
-            if self._timer is not None:
-                self._timer.cancel()
+            for work in (self._timer, self._accepting):
+                if work is not None:
+                    work.cancel()
             if self._data_plane is not None:
                 await self._data_plane.stop()
                 self._report()  # the last, with what the end itself counted
@@ -134,14 +138,12 @@ class Worker:
             case "clusters":
                 data_plane.follow_clusters(message["view"])
             case "accept":
-                # The other workers serve meanwhile.
-                while data_plane.filling:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_SECONDS)
-                await data_plane.accept()
-                self._send({"type": "started"})
+                self._accepting = asyncio.create_task(self._accept(data_plane), name="accept")
             case "started":
                 self._send({"type": "started"})
             case "order":
+                if self._accepting is not None:
+                    await self._accepting
                 await data_plane.order(message["step"])
             case "places":
                 data_plane.tell_places(message["places"])
@@ -150,6 +152,20 @@ class Worker:
                 self._send({"type": "explained", "number": message["number"], "answer": answer})
             case "stats":
                 self._report()
+
+    async def _accept(self, data_plane: LocalDataPlane) -> None:
+        """Accept clients when the table has filled. Other workers serve, and changes go on."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FILL_SECONDS):
+                while data_plane.filling:  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_SECONDS)
+        try:
+            await data_plane.accept()
+        except Exception:  # it ends, so that another worker takes its place
+            _log.exception("the worker cannot accept clients")
+            self._messages.put_nowait(None)
+        else:
+            self._send({"type": "started"})
 
     def _settings(self, message: Message) -> None:
         settings = Settings.model_validate(message["settings"])

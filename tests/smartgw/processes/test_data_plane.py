@@ -9,13 +9,16 @@ import contextlib
 import json
 import socket
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
 from smartgw.config.load import Settings
 from smartgw.listeners import HTTP, ListeningSocket
 from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.processes.drain import DrainStep
+from smartgw.processes.worker import Worker
 from smartgw.routing.table import HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.records import Record, encode, key_of, register
@@ -24,6 +27,9 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.gateway import identity_of
 from tests.listening import stop_listening
 from tests.servers import PATIENCE, free_port
+
+if TYPE_CHECKING:
+    from smartgw.processes.channel import Channel
 
 HOSTNAME = "shop.apps.test"
 KEY = identity_of("any").public_key
@@ -267,3 +273,16 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
     assert not rig.traffic.settled
     await until(lambda: rig.traffic.settled)
     assert await rig.ask() == 404  # no_route
+
+
+async def test_a_new_worker_follows_changes_while_its_table_fills(rig: Rig) -> None:
+    """1.4, 16.4: it confirms them at once, and its first clients meet no host that was cut."""
+    worker, sent = Worker(()), list[str]()
+    worker._data_plane = rig.traffic
+    worker._channel = cast("Channel", SimpleNamespace(send=lambda told: sent.append(told["type"])))
+    rig.traffic.apply([update("h", rig.address(0), apps=tuple(map(str, range(200))))], ())
+    for kind in ("accept", "confirm"):
+        await worker._obey({"type": kind})
+    await worker._obey({"type": "order", "step": DrainStep.RETIRE})
+    assert sent == ["confirm", "started"]
+    assert not rig.traffic.filling
