@@ -46,7 +46,7 @@ from smartgw.processes.reload import Reloads, merge
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.worker_pool import WorkerPool
 from smartgw.proxy.explain import Question
-from smartgw.readiness import FirstFill, Phase, Readiness, judge
+from smartgw.readiness import FILL_SECONDS, FirstFill, Phase, Readiness, judge
 from smartgw.rollouts.service import Rollouts
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
@@ -390,7 +390,8 @@ class SmartGateway:
     async def _wait_for(self, hosts: Collection[str]) -> None:
         """Wait until the routing table is complete and has these hosts of the previous generation.
 
-        Wait at most for one lease, because hosts that are missing after that are gone.
+        Wait at most for one lease, because hosts that are missing after that are gone. A table that
+        fills has longer, since the previous generation serves meanwhile.
         """
         discovery = self.settings.discovery
         loop = asyncio.get_running_loop()
@@ -401,7 +402,7 @@ class SmartGateway:
         ):
             if not hosts and self._state.serves() and plane.settled and not plane.filling:
                 return
-            if loop.time() > deadline:
+            if loop.time() > deadline + (FILL_SECONDS if hosts and plane.filling else 0):
                 _log.warning("accepting before every host of the generation before is here")
                 return
             await asyncio.sleep(0.05)

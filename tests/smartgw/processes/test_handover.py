@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import stat
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from smartgw.app import SmartGateway
 from tests.drills.handover import drill, parse
 from tests.gateway import Cluster, Gateway, wait_until
 from tests.generations import QUICK, Successor, clean, end, exit_code, handing_over, workers
@@ -152,3 +156,17 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
     finally:
         before.thaw()
         clean(after, before)
+
+
+async def test_a_table_that_fills_has_longer_than_a_lease() -> None:
+    """11.1: else the next generation answers 503 for apps that the one before still serves."""
+    plane = SimpleNamespace(filling=True)
+    discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease is over already
+    following: Any = SimpleNamespace(
+        settings=SimpleNamespace(discovery=discovery), _data_plane=plane, _complete=False
+    )
+    waiting = asyncio.create_task(SmartGateway._wait_for(following, ["h1"]))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    plane.filling = False
+    await asyncio.wait_for(waiting, PATIENCE)
