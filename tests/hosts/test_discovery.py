@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
 
@@ -24,7 +24,7 @@ from smartgw_hosts.registry import discovery as listener_module
 from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrolmentSource
 from smartgw_hosts.registry.duplicates import LASTING, TERM
 from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
+from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from tests.hosts.bus_messages import CLUSTER, Speaker, identity_of
 from tests.servers import PATIENCE, Nats
 
@@ -552,3 +552,10 @@ async def test_hosts_with_many_apps_come_one_by_one() -> None:
         await heard.until(lambda: len(heard.history) == len(names))
         assert heard.history[0] == (names[-1], HostState.UNHEALTHY, "not_enrolled")
         assert set(heard.batches) == {1}
+        # A host cannot overtake by announcing an app that it may not serve.
+        heard.history.clear()
+        first, second = heard.listener._pool.records()[:2]
+        greedy = replace(second, refused_apps=(("other", "not_granted"),))
+        heard.listener._carry_out([Update(first), Update(greedy)])
+        await heard.until(lambda: len(heard.history) == 2)
+        assert heard.history[0][0] == first.host_id

@@ -28,7 +28,6 @@ from smartgw_hosts.registry.records import (
     Action,
     AskBus,
     HostRecord,
-    HostState,
     Ignored,
     KnownHost,
     Remove,
@@ -146,6 +145,7 @@ class Discovery:
         self._loops: list[asyncio.Task[None]] = []
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
         self._large: set[str] = set()
+        self._granted: dict[str, tuple[str, ...]] = {}
         self._flushing: asyncio.TimerHandle | None = None
         self.lag = Lag()
         self.wrong_clocks = WrongClocks()
@@ -293,9 +293,12 @@ class Discovery:
 
     def _changed(self, host_id: str, record: HostRecord | None) -> None:
         self._changes[host_id] = record
-        if record is not None and record.refused_apps and record.state is not HostState.PROVISIONAL:
-            # It may have lost a right, and the others may be thousands (1.4).
-            self._changes.move_to_end(host_id, last=False)
+        before = self._granted.pop(host_id, ())
+        if record is not None:
+            self._granted[host_id] = record.granted
+            # It has lost a right, and the others may be thousands (1.4). No host can cause this.
+            if before and before != record.granted and record.refused_apps:
+                self._changes.move_to_end(host_id, last=False)
         if self._flushing is None:
             self._flushing = asyncio.get_running_loop().call_later(BATCH, self._flush)
 
