@@ -5,6 +5,7 @@ import contextlib
 import ctypes
 import gc
 import resource
+import sys
 import time
 from pathlib import Path
 
@@ -29,6 +30,8 @@ _ALLOCATOR = {
 _COLLECT_EVERY = 20_000
 _FEW, _PAUSE = 32, 0.002
 _MANY, _MANY_SECONDS = 1_000, 2.0
+_GROWTH = 2_000
+_CHECK_SECONDS = 300.0
 
 
 def keep_for_traffic() -> None:
@@ -71,6 +74,35 @@ class Settling:
             if now - self._since < _MANY_SECONDS:
                 settle()
             self._count, self._since = 0, now
+
+
+class Rebuilding:
+    """Excludes a table from garbage collection while it is built in steps.
+
+    Otherwise one collection takes 0.4 s for 130,000 new apps. Hosts can have it rebuilt without
+    end, and each time some garbage is excluded too. So all is collected if memory has doubled.
+    """
+
+    __slots__ = ("_blocks", "_check_at", "_largest")
+
+    def __init__(self, now: float) -> None:
+        self._largest = self._blocks = 0
+        self._check_at = now + _CHECK_SECONDS
+
+    def note(self, entries: int, now: float, *, much_left: bool) -> None:
+        """Record a step, after which the table has so many entries. `now` is monotonic."""
+        if entries >= self._largest + _GROWTH:
+            self._largest, self._blocks, self._check_at = entries, 0, now + _CHECK_SECONDS
+        elif not much_left:
+            return
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_SECONDS
+            if self._blocks and sys.getallocatedblocks() > 2 * self._blocks:
+                gc.unfreeze()
+                gc.collect()
+                self._blocks = 0
+            self._blocks = self._blocks or sys.getallocatedblocks()
+        settle()
 
 
 def let_go(things: list[object] | set[str]) -> None:

@@ -72,8 +72,8 @@ Endpoints = frozenset[tuple[str, int]]
 
 _SLICE, _FIRST_SLICE = 0.001, 0.01
 """Seconds of a large change of apps before requests have as long, and of the first."""
-_MANY_HOSTS, _GROWTH = 8, 2_000
-"""Hosts that wait, and apps more than ever, from which the collector is kept off the table."""
+_MANY_HOSTS = 8
+"""While so many hosts wait, the garbage collector is kept off the table."""
 _LONG_RULES = 8_192
 """Bytes of rules that take more than some milliseconds to read. 256 KiB take a second."""
 Update = AppUpdate | DomainUpdate | PlatformUpdate
@@ -157,7 +157,7 @@ class LocalDataPlane:
         self._settling = memory.Settling()
         self._registering: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._stepping: asyncio.TimerHandle | None = None
-        self._most_apps = 0
+        self._rebuilding = memory.Rebuilding(time.monotonic())
         self._aside = BackgroundExecutor()
         self._apps: Collection[str] = ()
         self._complete = False
@@ -476,12 +476,8 @@ class LocalDataPlane:
         self._stepping = None
         self.write_out()
         self._publish(self._table.step())
-        # A collection took 0.4 s with 130,000 new apps. But garbage of this moment stays for
-        # ever, so a host that only comes and goes must not cause this.
-        apps = len(self.snapshot.apps)
-        if self._table.waiting >= _MANY_HOSTS or apps >= self._most_apps + _GROWTH:
-            self._most_apps = max(self._most_apps, apps)
-            memory.settle()
+        much_left = self._table.waiting >= _MANY_HOSTS
+        self._rebuilding.note(len(self.snapshot.apps), time.monotonic(), much_left=much_left)
 
     async def explain(self, question: Question) -> dict[str, Any] | None:
         """Explain how a request would be routed (contract 10.4)."""
