@@ -383,10 +383,8 @@ class DomainWatcher:
             record = self._with(before, seen, now)
             verdict = verdict_of((one.finding.verdict for _, one in record.looks), self._quorum())
             wants = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
-            if wants and suspended_holder(self._durable.desired, before) not in (
-                None,
-                claim.app_id,
-            ):
+            holder = suspended_holder(self._durable.desired, before)
+            if wants and holder not in (None, claim.app_id):
                 held = True  # else a claim from before the suspension would get round it (16.16)
             try:
                 held = held or (wants and await self.held(before, seen.proof))

@@ -4,8 +4,8 @@ The cost of a change depends on its size, not on that of the table. Hostnames co
 registration or id, never from an announcement (3.3).
 
 A change of hosts that concerns many apps takes several steps. What a host loses, it loses with the
-first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host. Small
-changes overtake large ones, so that hosts with many apps keep no other waiting.
+first Snapshot (`Snapshot.changing`). What it gains follows app by app, host after host.
+Small changes overtake large ones, so that hosts with many apps keep no other waiting.
 """
 
 from bisect import bisect_left
