@@ -185,7 +185,7 @@ def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
 
 _COUNTERS = {
     "floods": "HTTP/2 connections closed because of a flood.",
-    "handshakes": "TLS handshakes with clients.",
+    "handshakes": "TLS handshakes of clients and peers.",
     "received": "Bytes of request bodies.",
     "sent": "Bytes of response bodies.",
     "connections_refused": "Client connections above a limit.",
@@ -211,7 +211,7 @@ _LABELLED = {
     "own_errors": ("reason", "Error responses of the gateway itself."),
     "limited": ("window", "Requests over the rate limit, by kind of window."),
     "store_faults": ("reason", "Failures of the store of the rate limits."),
-    "handshakes_failed": ("reason", "Failed TLS handshakes with clients."),
+    "handshakes_failed": ("reason", "Failed TLS handshakes of clients and peers."),
     "link_failures": ("reason", "Failed handshakes with peers' gateways."),
     "links_refused": ("reason", "Refused handshakes of peers' gateways."),
     "forwards": ("kind", "Requests forwarded to peers."),

@@ -7,17 +7,17 @@ from typing import cast
 from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.downstream.tls_server import Handshakes, TlsTransport
+from smartgw.transport.downstream.tls_server import LinkHandshakes, TlsTransport
 
 
 class LinkServer:
-    """Creates the protocol of each connection. Clients of HTTPS cannot displace its handshakes."""
+    """Creates the protocol of each connection."""
 
     def __init__(self, listening: Listener, context: ssl.SSLContext) -> None:
         context.sslobject_class = ServerTls
         self._context = context
         self._listening = listening
-        self._handshakes = Handshakes(listening)
+        self._handshakes = LinkHandshakes(listening)
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol of a new connection."""
@@ -27,5 +27,5 @@ class LinkServer:
         return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
 
     def _speak(self, tls: ServerTls) -> asyncio.Protocol:
-        # Who marks nothing is a client here as well.
+        # Without a forward token, a request is a client's here as well.
         return Http1Downstream(self._listening, b"https")

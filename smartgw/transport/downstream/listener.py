@@ -89,6 +89,8 @@ class Listener(Timing):
         self._give_back_at = 0.0
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Connections whose PROXY header or TLS handshake has not come to its end yet."""
+        self.link_prefaces: set[asyncio.Transport | BufferedWriter] = set()
+        """Those at `listen.links`. They take no places of clients."""
         self._by_holder: dict[str, int] = {}
         self._open: set[ClientConnection] = set()
         self._acceptor = Acceptor(loop)
@@ -135,10 +137,10 @@ class Listener(Timing):
         """Stop accepting. Queued connections stay in the sockets for other processes."""
         self._acceptor.close()
 
-    def has_place(self) -> bool:
-        """Return whether another connection may be open."""
-        held = len(self._open) + len(self.prefaces)
-        return held < self._in_all and not self._pressure.high
+    def has_place(self, held: int = 0) -> bool:
+        """Return whether another connection may be open, for somebody who has `held` already."""
+        taken = len(self._open) + len(self.prefaces)
+        return may_have_more(self._in_all, taken, held) and not self._pressure.high
 
     def admit(self, connection: ClientConnection) -> bool:
         """Count a new connection. Return False if it exceeds a limit."""
@@ -242,17 +244,19 @@ class Listener(Timing):
 
     def cut_short(self) -> None:
         """Abort all but streams and calls of models."""
-        for preface in list(self.prefaces):
-            preface.abort()
+        self._cut_prefaces()
         for connection in list(self._open):
             connection.cut_short()
 
     def cut(self) -> None:
         """Abort all remaining connections."""
-        for preface in list(self.prefaces):
-            preface.abort()
+        self._cut_prefaces()
         for connection in list(self._open):
             connection.abort()
+
+    def _cut_prefaces(self) -> None:
+        for preface in self.prefaces | self.link_prefaces:
+            preface.abort()
 
     def close(self) -> None:
         """Stop accepting, and abort all connections."""
@@ -269,7 +273,7 @@ class Listener(Timing):
         self._timer = self.loop.call_later(interval, self._look)
         has_room = self._in_all - len(self._open) >= _ROOM_FOR_BATCHES and not pressure.near
         # Handshakes take turns, so more of them would only lengthen each iteration.
-        if has_room and len(self.prefaces) < BATCH:
+        if has_room and len(self.prefaces) + len(self.link_prefaces) < BATCH:
             self._acceptor.keep_up()
         before, now = pressure.high, self.loop.time()
         high = pressure.look(memory.resident())

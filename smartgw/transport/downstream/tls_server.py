@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw import descriptors
 from smartgw.admission.sharing import holder_of, may_have_more
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import address_of
@@ -17,14 +18,14 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.tls import TlsLayer, at_once
 
 MOST_HANDSHAKES: Final = 500
-"""Maximum number of unfinished handshakes in a process, 50 KiB each."""
+"""Maximum number of unfinished handshakes of clients in a process, 50 KiB each."""
 _MAX_WAITING: Final = 65_536
 _ANSWERED: Final = "+"
 """Marks the turns of clients that have answered, which do not wait behind half handshakes."""
 
 
 class Handshakes:
-    """The connections with an unfinished handshake.
+    """The connections of clients with an unfinished handshake.
 
     A handshake costs as much as several requests, so it waits in the `TurnQueue`. If there are too
     many, a new connection replaces the oldest one of its address, or else the oldest of all.
@@ -35,11 +36,9 @@ class Handshakes:
         self._counters = listening.handler.counters
         self.loop = listening.loop
         self.flush_queue = listening.handler.flush_queue
+        self._prefaces = listening.prefaces
         self._unfinished: dict[TlsTransport, None] = {}
         self._by_holder: dict[str, dict[TlsTransport, None]] = {}
-
-    def __len__(self) -> int:
-        return len(self._unfinished)
 
     def begin(self, connection: "TlsTransport") -> None:
         """Add a new connection. Another one may be closed for it."""
@@ -47,16 +46,20 @@ class Handshakes:
             self._counters.connections_refused += 1
             connection.transport.abort()
             return
-        own = self._by_holder.get(connection.holder)
-        held = 0 if own is None else len(own)
-        if not may_have_more(MOST_HANDSHAKES, len(self._unfinished), held):
-            slowest = next(iter(own or self._unfinished))
-            self.fail(slowest, HandshakeFault.CROWDED)
+        if crowd := self._crowd(connection.holder):
+            self.fail(next(iter(crowd)), HandshakeFault.CROWDED)
         self._unfinished[connection] = None
         self._by_holder.setdefault(connection.holder, {})[connection] = None
-        self._listening.prefaces.add(connection.transport)
+        self._prefaces.add(connection.transport)
         connection.deadline = self._listening.loop.time() + self._listening.deadlines.head
         self._listening.watch.add(connection)
+
+    def _crowd(self, holder: str) -> dict["TlsTransport", None] | None:
+        """Return the connections whose oldest gives way to a new one of `holder`, or None."""
+        own = self._by_holder.get(holder)
+        held = 0 if own is None else len(own)
+        fair = may_have_more(MOST_HANDSHAKES, len(self._unfinished), held)
+        return None if fair and self._listening.has_place(held) else own or self._unfinished
 
     def queue(self, connection: "TlsTransport", answered: bool) -> None:
         """Schedule `connection.go_on`."""
@@ -87,13 +90,31 @@ class Handshakes:
             return
         del self._unfinished[connection]
         self._listening.watch.discard(connection)
-        self._listening.prefaces.discard(connection.transport)
+        self._prefaces.discard(connection.transport)
         self._listening.turns.discard(connection.holder, connection)
         self._listening.turns.discard(connection.holder + _ANSWERED, connection)
         own = self._by_holder[connection.holder]
         del own[connection]
         if not own:
             del self._by_holder[connection.holder]
+
+
+class LinkHandshakes(Handshakes):
+    """Those at `listen.links`, which have descriptors of their own (contract 3.11).
+
+    A peer opens hundreds of connections at once, so one address may have all of them. Above the
+    limit, the address with the most loses its oldest.
+    """
+
+    def __init__(self, listening: Listener) -> None:
+        super().__init__(listening)
+        self._prefaces = listening.link_prefaces
+        self._most = descriptors.auxiliary()
+
+    def _crowd(self, holder: str) -> dict["TlsTransport", None] | None:
+        if len(self._unfinished) < self._most:
+            return None
+        return max(self._by_holder.values(), key=len)
 
 
 class TlsTransport(TlsLayer):

@@ -6,7 +6,10 @@ The forwarding gateway is raw bytes (tests/forwarders.py); the receiving one and
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
+import re
+import resource
 import ssl
 import time
 from collections.abc import Iterator
@@ -17,12 +20,14 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from smartgw.admission.sharing import auxiliary_limit
 from smartgw.routing.forward_tokens import KEY_ID_BYTES, TAG_BYTES, TokenKind
 from smartgw.routing.peer_hello import hello
+from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity
 from tests.forwarders import ASKED, Forwarder, cluster_key, entry, write_list
 from tests.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.raw_http import Answer
+from tests.raw_http import Answer, Downstream
 from tests.servers import free_port
 
 STRANGER = Identity.from_seed(b"stranger".ljust(32, b"."))
@@ -191,6 +196,29 @@ def test_many_links_of_one_address_are_not_one_client(receiver: Receiver) -> Non
         for peer in links:
             peer.client.close()
         gateway.stop()
+
+
+def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
+    """3.11: one peer may begin as many as there are descriptors for. They take no client's place,
+    and a stranger's flood displaces only its own.
+    """
+    gateway = receiver.start(limits={"connections": 8})
+    receiver.cluster.wait_healthy(receiver.host)
+    links = ("127.0.0.1", int(re.findall(r'links = "\S+:(\d+)"', gateway.config.read_text())[0]))
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # as the gateway does
+    with contextlib.ExitStack() as stack:
+        stack.callback(gateway.stop)
+
+        def connect(source: str, count: int) -> list[Downstream]:
+            return [stack.enter_context(Downstream(links, source=source)) for _ in range(count)]
+
+        first = connect("127.0.0.8", 1)[0]
+        oldest, second, *_ = connect("127.0.0.9", auxiliary_limit(files))
+        assert oldest.closed()
+        assert gateway.ask(receiver.host.hostname).status == 200
+        for one in (first, second):
+            pinned_tls.sending().wrap_socket(one.socket).close()
 
 
 # ---- who is not ----
