@@ -41,17 +41,15 @@ def unsent(transport: BufferedWriter) -> int:
     return waiting + int.from_bytes(queued, sys.byteorder)
 
 
-def unread(transport: BufferedWriter, fd: int) -> bytes:
-    """Return the data that the kernel still holds for a closed connection, without blocking.
+def unread(fd: int) -> bytes:
+    """Return the data that the kernel still holds for a lost connection, without blocking.
 
-    This is not possible over TLS: only the transport can decrypt it, and the descriptor may belong
-    to another connection by now.
+    Call it in `connection_lost`. Later the descriptor may belong to another connection.
     """
     parts: list[bytes] = []
-    if transport.get_extra_info("sslcontext") is None:
-        with contextlib.suppress(OSError):
-            while len(parts) < _MOST_UNREAD and (data := os.read(fd, 65_536)):
-                parts.append(data)
+    with contextlib.suppress(OSError):
+        while len(parts) < _MOST_UNREAD and (data := os.read(fd, 65_536)):
+            parts.append(data)
     return b"".join(parts)
 
 

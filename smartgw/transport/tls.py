@@ -135,12 +135,16 @@ class TlsLayer(asyncio.Protocol):
                     self.transport.abort()
                     return
         if self._outgoing.pending:
-            self._flush()
+            self._respond()
         above = self._above
         if parts and above is not None:
             above.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
         if self._ended and not self._half_open and not self._tell_end():
             self.close()
+
+    def _respond(self) -> None:
+        """Send what TLS itself has to say to the received records."""
+        self._flush()
 
     def _records(self) -> list[bytes]:
         """Return the decrypted data of all complete records."""
@@ -156,6 +160,8 @@ class TlsLayer(asyncio.Protocol):
                     self._ended = True  # by close_notify
         except ssl.SSLWantReadError:
             pass
+        except ssl.SSLZeroReturnError:
+            self._ended = True  # by close_notify, after our own
         except ssl.SSLError:
             # What came before is authentic; nothing after it is.
             self.transport.abort()
@@ -164,7 +170,8 @@ class TlsLayer(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Handle the end of the connection.
 
-        Many programs omit close_notify, which is safe because HTTP messages have lengths.
+        Many programs omit close_notify, so it counts as one. Only a response without a length can
+        be cut short unnoticed (RFC 9112 9.8).
         """
         if self._ended:
             return self._half_open
@@ -178,7 +185,8 @@ class TlsLayer(asyncio.Protocol):
         return self._half_open
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._unread = None
+        # The collector may come late for this object, and TLS holds tens of KiB.
+        self._tls = self._unread = None
         above, self._above = self._above, None
         if above is not None:
             above.connection_lost(exc)
@@ -203,16 +211,20 @@ class TlsLayer(asyncio.Protocol):
             return
         tls, outgoing = self._tls, self._outgoing
         assert tls is not None
-        if len(data) <= _RECORD:
-            tls.write(data)
-            self._send(outgoing.read())
-            return
-        records = []
-        view = memoryview(data)
-        for start in range(0, len(data), _RECORD):
-            tls.write(view[start : start + _RECORD])
-            records.append(outgoing.read())
-        self.transport.write(b"".join(records))
+        try:
+            if len(data) <= _RECORD:
+                tls.write(data)
+                self._send(outgoing.read())
+                return
+            records = []
+            view = memoryview(data)
+            for start in range(0, len(data), _RECORD):
+                tls.write(view[start : start + _RECORD])
+                records.append(outgoing.read())
+            self.transport.write(b"".join(records))
+        except ssl.SSLError:
+            # The other side is renegotiating, or has sent half of a handshake message.
+            self.transport.abort()
 
     def _send(self, record: bytes) -> None:
         self.transport.post(record)
@@ -263,8 +275,6 @@ class TlsLayer(asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "ssl_object":
             return self._tls
-        if name == "sslcontext":
-            return None if self._tls is None else self._tls.context
         return self.transport.get_extra_info(name, default)
 
 

@@ -193,6 +193,12 @@ class TlsTransport(TlsLayer):
         assert make is not None
         self._begin(make(tls), rest)
 
+    def _respond(self) -> None:
+        """Close the connection after refusing to renegotiate: a client can ask without end."""
+        self._flush()
+        if self._tls is not None and self._tls.version() != "TLSv1.3":
+            self.transport.abort()
+
     def expire(self, now: float) -> None:
         """Close the connection, because the handshake took too long."""
         self._handshakes.fail(self, HandshakeFault.TIMEOUT)

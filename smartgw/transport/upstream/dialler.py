@@ -5,6 +5,7 @@ key.
 """
 
 import asyncio
+import copy
 import errno
 import ipaddress
 import logging
@@ -388,7 +389,7 @@ class Dialler:
         transport, _ = await self._loop.create_connection(lambda: client, ip, port)
         try:
             if (error := await client.outcome) is not None:
-                raise error
+                raise copy.copy(error)  # its own traceback would hold it in a cycle
         except BaseException:
             transport.abort()
             raise
@@ -478,12 +479,19 @@ class Dialler:
         return context
 
 
-def _key_hash(transport: asyncio.Transport) -> bytes:
-    """Return the SHA-256 hash of the server's public key (SPKI), as RFC 7469 2.4 has it."""
+def _key_hash(transport: asyncio.Transport) -> bytes | None:
+    """Return the SHA-256 hash of the server's public key (SPKI), as RFC 7469 2.4 has it.
+
+    Return None if the key cannot be read, or TLS has failed since the handshake.
+    """
     # Late, for it takes 7 MiB, and few rules pin a key.
     from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    key = x509.load_der_x509_certificate(shown).public_key()
+    try:
+        shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        key = x509.load_der_x509_certificate(shown).public_key()
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+        return None
     return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()

@@ -165,6 +165,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     __slots__ = (
         "_body",
         "_buffer",
+        "_encrypted",
         "_fd",
         "_interim",
         "_late",
@@ -238,6 +239,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self._buffer = b""
         self._poll: select.poll | None = None
         self._fd = -1
+        self._encrypted = False
         self._paused = False
         # Only who has shown the host's key may say that an answer is not the app's.
         self._proved = opening is not None
@@ -256,6 +258,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.handler.counters.upstream_connections += 1
         self.handler.counters.upstream_connections_total += 1
         self._fd = self.transport.get_extra_info("socket").fileno()
+        self._encrypted = self.transport.get_extra_info("ssl_object") is not None
         if self.opening is None:
             self._proven(Verdict(Proof.OK))
             return
@@ -317,9 +320,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if self.state is _PROVING:
             self._proven(Verdict(Proof.UNREACHABLE, "reset before it answered the challenge"))
         elif exchange is not None:
-            if self.head is None:
+            if self.head is None and not self._encrypted:
                 # An early answer may lie in the socket behind a write that failed (RFC 9112 9.5).
-                if data := unread(self.transport, self._fd):
+                if data := unread(self._fd):
                     self.data_received(data)
                 exchange = self.exchange
             if exchange is not None:
@@ -386,8 +389,8 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if self._poll is None:
             self._poll = select.poll()
             # TLS has messages of its own, such as session tickets, which end nothing.
-            plain = self.transport.get_extra_info("ssl_object") is None
-            self._poll.register(self._fd, select.POLLRDHUP | (select.POLLIN if plain else 0))
+            readable = 0 if self._encrypted else select.POLLIN
+            self._poll.register(self._fd, select.POLLRDHUP | readable)
         if self._poll.poll(0):
             self.close()
             return False

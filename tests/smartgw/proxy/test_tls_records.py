@@ -150,6 +150,17 @@ def test_nothing_is_kept_after_close_notify(ends: Ends) -> None:
     assert ends.above.eof_received.call_count == 1
 
 
+def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
+    """3.6: a slow receiver that ends its direction still gets what the socket has not taken yet."""
+    ends.above.eof_received.return_value = False
+    ends.transport.write_eof()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ends.client.unwrap()
+    ends.send()
+    assert ends.socket.close.called
+    assert not ends.socket.abort.called
+
+
 def test_half_a_hello_takes_no_turn(tmp_path: Path) -> None:
     """9.4: it would count against an honest address, and a stranger's would fill the queue."""
     ends = Ends(tmp_path)

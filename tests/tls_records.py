@@ -1,0 +1,126 @@
+"""One end of TLS whose records a test can join, hold back and forge."""
+
+from __future__ import annotations
+
+import hmac
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+T = TypeVar("T")
+_HANDSHAKE = b"\x16"
+_CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384"
+
+
+class Records:
+    """Stands in for a socket, after its handshake. Without `name` it is the server."""
+
+    def __init__(
+        self, sock: socket.socket, context: ssl.SSLContext, name: str | None = None
+    ) -> None:
+        self.plain = sock
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls = context.wrap_bio(self._incoming, self._outgoing, name is None, name)
+        self._hellos = [b"", b""]
+        self._sealed = 0
+        self._until(self.tls.do_handshake)
+        sock.sendall(self._outgoing.read())
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.plain, name)
+
+    def _until(self, step: Callable[[], T]) -> T:
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                return step()
+            if sent := self._outgoing.read():
+                self.plain.sendall(sent)
+            received = self.plain.recv(1 << 18)
+            if not received:
+                raise EOFError
+            self._hellos = [self._hellos[0] or sent, self._hellos[1] or received]
+            self._incoming.write(received)
+
+    def recv(self, size: int) -> bytes:
+        """Return data, or b"" after close_notify. Raises EOFError for an end without it."""
+        try:
+            return self._until(lambda: self.tls.read(size))
+        except ssl.SSLZeroReturnError:
+            return b""
+
+    def sendall(self, data: bytes) -> None:
+        """Send data."""
+        self.plain.sendall(self.sealed(data))
+
+    def sealed(self, data: bytes) -> bytes:
+        """Return the records with this data."""
+        self.tls.write(data)
+        self._sealed += -(-len(data) // 16_384)
+        return self._outgoing.read()
+
+    def close_notify(self) -> bytes:
+        """Return the record that ends this direction."""
+        with suppress(ssl.SSLWantReadError):
+            self.tls.unwrap()
+        return self._outgoing.read()
+
+    def forged(self, message: bytes, count: int = 1) -> bytes:
+        """Return records with a handshake message, which Python's `ssl` would never send.
+
+        The context must be `forgeable`. Nothing can be `sealed` after them.
+        """
+        log = Path(self.tls.context.keylog_filename).read_text().splitlines()
+        secrets = {line.split()[0]: bytes.fromhex(line.split()[2]) for line in log[1:]}
+        first, self._sealed = self._sealed, self._sealed + count
+        if self.tls.version() == "TLSv1.3":
+            side = "SERVER" if self.tls.server_side else "CLIENT"
+            secret = secrets[f"{side}_TRAFFIC_SECRET_0"]
+            return b"".join(_record_13(secret, n, message) for n in range(first, self._sealed))
+        own, other = (hello[11:43] for hello in self._hellos)
+        keys = _key_block(secrets["CLIENT_RANDOM"], other + own)
+        # Finished was the first record.
+        return b"".join(_record_12(keys, n + 1, message) for n in range(first, self._sealed))
+
+
+def forgeable(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
+    """Prepare a context for `Records.forged`. With TLS 1.2 it must be a client's."""
+    context.keylog_filename = str(folder / "keys.log")
+    context.set_ciphers(_CIPHER)
+    if context.protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0
+    return context
+
+
+def _record_13(secret: bytes, number: int, message: bytes) -> bytes:
+    """RFC 8446 5.2 and 7.3."""
+
+    def expand(label: bytes, size: int) -> bytes:
+        info = b"\0%c%ctls13 %b\0\1" % (size, 6 + len(label), label)
+        return hmac.digest(secret, info, "sha384")[:size]
+
+    head = b"\x17\x03\x03" + (len(message) + 17).to_bytes(2)
+    nonce = (int.from_bytes(expand(b"iv", 12)) ^ number).to_bytes(12)
+    return head + AESGCM(expand(b"key", 32)).encrypt(nonce, message + _HANDSHAKE, head)
+
+
+def _key_block(master: bytes, randoms: bytes) -> bytes:
+    """RFC 5246 5 and 6.3."""
+    link = seed = b"key expansion" + randoms
+    block = b""
+    for _ in range(2):
+        link = hmac.digest(master, link, "sha384")
+        block += hmac.digest(master, link + seed, "sha384")
+    return block
+
+
+def _record_12(keys: bytes, number: int, message: bytes) -> bytes:
+    """RFC 5288 3, from a client."""
+    start, nonce = _HANDSHAKE + b"\x03\x03", number.to_bytes(8)
+    covered = nonce + start + len(message).to_bytes(2)
+    body = nonce + AESGCM(keys[:32]).encrypt(keys[64:68] + nonce, message, covered)
+    return start + len(body).to_bytes(2) + body
