@@ -17,8 +17,8 @@ METERED: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch"
 """Exact paths on the gateway's own hostnames that the API charges itself, by the number of
 questions."""
 MOST_QUOTAS: Final = 200_000
-"""Maximum number of daily quotas in memory, and of buckets, 250 bytes each. Further callers are
-refused."""
+"""Maximum number of daily quotas in memory, 250 bytes each, and of buckets, 350 bytes each. Further
+callers are refused."""
 DAY_SPAN: Final = 0
 BUCKET_SPAN: Final = -1
 """What stands for the length of a window in the store."""

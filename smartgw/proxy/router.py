@@ -515,6 +515,7 @@ class Router:
         course = exchange.course
         assert course is not None
         if not head.noted and head.status < 500:
+            # As nearly always: the peer reports nothing, and such a status is never retried.
             self._end(exchange, Outcome.ANSWERED, spoke=True)
             return True
         told = parse(head.noted.get(headers.ANSWER), head.status)

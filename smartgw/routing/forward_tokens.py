@@ -363,11 +363,11 @@ def verify(
     if not _are_equal(good, tag):
         return TokenFault.BAD_TAG
     time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
-    told = _told(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
-    if told is None:
+    template = _template(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
+    if template is None:
         # Its tag was good: a gateway made it, of this version or another.
         return TokenFault.MALFORMED
-    if told.audience != keys.cluster:
+    if template.audience != keys.cluster:
         return TokenFault.OTHER_AUDIENCE
     if abs(now_ms - time_ms) > MAX_AGE_MS:
         return TokenFault.STALE
@@ -375,18 +375,18 @@ def verify(
         return TokenFault.REPLAYED
     return ForwardToken(
         key.sender,
-        told.audience,
-        told.kind,
-        told.client,
-        told.scheme,
-        told.app_id,
-        told.epoch,
+        template.audience,
+        template.kind,
+        template.client,
+        template.scheme,
+        template.app_id,
+        template.epoch,
         time_ms,
         remaining_ms,
         counter,
-        told.hosts,
-        told.consumer,
-        told.inside,
+        template.hosts,
+        template.consumer,
+        template.inside,
     )
 
 
@@ -497,8 +497,8 @@ def _glob(text: bytes) -> Glob | None:
 
 
 @lru_cache(maxsize=4_096)
-def _told(raw: bytes) -> ForwardToken | None:
-    """Decode a token without its numbers and tag, or return None. Its sender stays empty."""
+def _template(raw: bytes) -> ForwardToken | None:
+    """Decode a token without its numbers and tag, or return None. `verify` adds the rest."""
     version, (kind, scheme, epoch) = raw[0], _HOW.unpack_from(raw, _HOW_AT)
     if kind not in _KINDS or scheme not in _SCHEMES:
         return None
@@ -523,8 +523,19 @@ def _told(raw: bytes) -> ForwardToken | None:
     except (ValueError, IndexError):
         return None
     return ForwardToken(
-        *("", cluster, _KINDS[kind], str(client), _SCHEMES[scheme], app_id, epoch.hex()),
-        *(0, 0, 0, hosts, consumer, inside),
+        sender="",
+        audience=cluster,
+        kind=_KINDS[kind],
+        client=str(client),
+        scheme=_SCHEMES[scheme],
+        app_id=app_id,
+        epoch=epoch.hex(),
+        time_ms=0,
+        remaining_ms=0,
+        counter=0,
+        hosts=hosts,
+        consumer=consumer,
+        inside=inside,
     )
 
 

@@ -232,9 +232,6 @@ class TlsLayer(asyncio.Protocol):
     def writelines(self, data: tuple[bytes, ...]) -> None:
         self.write(b"".join(data))
 
-    def can_write_eof(self) -> bool:
-        return True
-
     def write_eof(self) -> None:
         """Send close_notify. Data from the other side is still read."""
         tls = self._tls

@@ -40,14 +40,11 @@ class RelayEnd(asyncio.Protocol):
     def eof_received(self) -> bool:
         self.ended = True
         other = self.other
-        if other.ended:
+        if other.ended or other.transport.is_closing():
             self.relay.close()
             return False
-        if not other.transport.is_closing() and other.transport.can_write_eof():
-            other.transport.write_eof()
-            return True
-        self.relay.close()
-        return False
+        other.transport.write_eof()
+        return True
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True

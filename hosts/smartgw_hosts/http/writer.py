@@ -135,9 +135,6 @@ class BufferedWriter:
             self.flush()
         self._transport.write_eof()
 
-    def can_write_eof(self) -> bool:
-        return self._transport.can_write_eof()
-
     def close(self) -> None:
         if self._posted:
             self.flush()

@@ -554,10 +554,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._linger_end = now + _LINGER_ROUNDS * listening.deadlines.linger
         if self.paused:
             self._resume()
-        if self.transport.can_write_eof():
-            self.transport.write_eof()
-        else:
-            self.transport.close()
+        self.transport.write_eof()
 
     def _go_on(self) -> None:
         """Process the next request, unless the client does not read its responses."""

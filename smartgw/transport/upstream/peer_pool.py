@@ -8,7 +8,7 @@ import logging
 import random
 import ssl
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from smartgw.errors import Reason
 from smartgw.routing.clusters import ClusterView
@@ -21,9 +21,6 @@ from smartgw.transport.upstream.pool import ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-
-if TYPE_CHECKING:
-    pass
 
 # A gateway that could not be reached is tried again in the background, so that no request waits
 # for one that is still away.
