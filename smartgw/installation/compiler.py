@@ -26,10 +26,10 @@ from mypyc.build import mypycify
 from setuptools import setup
 from distutils.ccompiler import CCompiler  # setuptools' own
 
-OPTIONS = "-fvisibility=hidden", "-fno-plt", "-Wno-attributes"
+OPTIONS = "-fvisibility=hidden", "-fno-plt", "-w"
 GLUE = re.compile(
     r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
-    r"|(int CPyExec_\w+|\w+_[gs]et_\w+)\(.*\)$)", re.MULTILINE)
+    r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)", re.MULTILINE)
 
 def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debug=0,
             extra_preargs=None, extra_postargs=None, depends=None):
