@@ -68,7 +68,7 @@ setup(name=name, ext_modules=[library, *stubs], packages=[], py_modules=[],
 """A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
 fast as with -O2, measured, and made in three quarters of the time. `OPTIONS` spare the calls
 between modules the dynamic linker's tables. `GLUE` runs at an import, for callers in Python, or in
-a coroutine. Not to optimise it saves a fifth of the time. With -Og a request would cost 4 % more."""
+a coroutine. Not to optimise it saves a fifth of the time. With -Og a request cost 4 % more."""
 
 _IDLE_PASSES = (
     *("cprop-registers", "dse", "forward-propagate", "if-conversion", "if-conversion2"),

@@ -33,6 +33,7 @@ from smartgw.state.durable import DurableState
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.usage.ledger import UsageLedger
+from smartgw_hosts.registry.records import HostState
 from smartgw_hosts.tunnel.dialled import TunnelledHosts
 
 
@@ -44,7 +45,7 @@ class FakeKey:
 @dataclass(frozen=True, slots=True)
 class FakeHost:
     host_id: str
-    state: str = "healthy"
+    state: str = HostState.HEALTHY
     reason: str = "verified"
     since: float = 90.0
     verified_at: float | None = 95.0
