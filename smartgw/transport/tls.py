@@ -131,7 +131,8 @@ class TlsLayer(asyncio.Protocol):
                 self._incoming.write(some)
                 found = self._records()
                 parts += found
-                if some.count(_SHORT_RECORD) > len(found) + _MOST_SILENT:
+                # Not where `at_once` has found few: to count takes as long as to decrypt.
+                if size == _SLICE and some.count(_SHORT_RECORD) > len(found) + _MOST_SILENT:
                     self.transport.abort()
                     return
         if self._outgoing.pending:
