@@ -10,6 +10,7 @@ from smartgw.callers.terms import UnitBudgets
 CALLER_DAY: Final = "caller-day"
 _DAY: Final = 86_400
 _MINUTE: Final = 60
+_SECONDS: Final = [b"%d" % seconds for seconds in range(_MINUTE + 1)]
 _USUAL: Final = 5
 """Rate limit fields of an app's response, the last two of them for all windows together."""
 
@@ -66,21 +67,24 @@ class CallerBudgets:
             return self.budgets
         return tuple([budget.costing(units) for budget in self.budgets])
 
-    def fields(self, known: Sequence[bytes], results: Sequence[int]) -> list[bytes]:
+    def fields(self, known: list[bytes], results: Sequence[int]) -> list[bytes]:
         """Return the rate limit fields of a response with what is left of these budgets.
 
         Args:
             known: those of the app's own limit.
             results: for each budget, the used units and the microseconds until they change.
         """
-        lines, items = list(known), b""
-        for place, each in enumerate(self._fields):
-            left = b"%d" % max(0, each.limit - results[2 * place])
-            seconds = b"%d" % -(-results[2 * place + 1] // SECOND)
-            items = b"%b%b%b;t=%b" % (items, each.item, left, seconds)
+        lines, items, place = known.copy(), b"", 0
+        for each in self._fields:
+            left = b"%d" % max(0, each.limit - results[place])
+            seconds = -(-results[place + 1] // SECOND)
+            reset = _SECONDS[seconds] if 0 <= seconds <= _MINUTE else b"%d" % seconds
+            items = b"%b%b%b;t=%b" % (items, each.item, left, reset)
             if each.limit_line:
-                lines += (each.limit_line, each.remaining + left, each.reset + seconds)
+                lines.append(each.limit_line)
+                lines.append(each.remaining + left)
+                lines.append(each.reset + reset)
+            place += 2
         if len(known) == _USUAL:
-            lines[3] += self._policy
-            lines[4] += items
+            lines[3], lines[4] = known[3] + self._policy, known[4] + items
         return lines
