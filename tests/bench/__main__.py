@@ -128,6 +128,8 @@ class Run:
             for proxy in PROXIES
             if proxy.name in named or (not named and (proxy.quick or not quick))
         ]
+        if not named and "SMARTGW_BEFORE" not in os.environ:
+            self.proxies = [proxy for proxy in self.proxies if proxy.name != "smartgw_before"]
         self._named = bool(named)
         self._dns_servers = [
             server
