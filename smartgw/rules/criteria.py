@@ -10,9 +10,11 @@ from typing import Final
 from smartgw.field_names import LINE_NAMES
 from smartgw.rules.document import Glob, RouteMatch, fits
 from smartgw.rules.paths import decoded
+from smartgw_hosts.http.syntax import name_as_read
 
 MAX_LOOKS: Final = 20_000
 """Of one request: enough to try thousands of matches of one path. Usual are some ten."""
+_AS_READ: Final = name_as_read(bytes(range(256)))
 _HEADER: Final = 0
 _COOKIE: Final = 1
 _QUERY: Final = 2
@@ -93,6 +95,21 @@ class _Given:
 _Values = dict[bytes, _Given]
 
 
+class AskedNames:
+    """The names that the matches of an app ask for.
+
+    Attributes:
+        begins: for each byte, whether a header with one of the names may begin with it.
+    """
+
+    __slots__ = ("all", "begins")
+
+    def __init__(self, checks: list[Check]) -> None:
+        self.all = {check.name for check in checks}
+        firsts = {check.name[0] for check in checks if check.source == _HEADER}
+        self.begins = bytes([byte in firsts for byte in _AS_READ]) if firsts else b""
+
+
 class RequestValues:
     """The values of a request, parsed when the first match asks for them.
 
@@ -101,8 +118,7 @@ class RequestValues:
 
     __slots__ = ("_cookies", "_headers", "_lines", "_names", "_query", "_text", "looks")
 
-    def __init__(self, query: bytes, lines: Sequence[bytes], names: set[bytes]) -> None:
-        """`names`: all that matches ask for."""
+    def __init__(self, query: bytes, lines: Sequence[bytes], names: AskedNames) -> None:
         self.looks = MAX_LOOKS
         self._text = query
         self._lines = lines
@@ -160,8 +176,8 @@ class RequestValues:
     def _read_headers(self) -> _Values:
         found: _Values = {}
         for line in self._lines:
-            name = LINE_NAMES[line]
-            if name in self._names:
+            # The first byte rules out most lines. That saves a fiftieth of a routed request.
+            if self._names.begins[line[0]] and (name := LINE_NAMES[line]) in self._names.all:
                 self.spend(_PAIR)
                 _add(found, name, line.partition(b":")[2].strip(b" \t"))
         return found
@@ -173,7 +189,7 @@ class RequestValues:
                 self.spend(_PAIR * (1 + line.count(b";")))
                 for pair in line[7:].split(b";"):
                     name, equals, value = pair.strip(b" \t").partition(b"=")
-                    if equals and name in self._names:
+                    if equals and name in self._names.all:
                         _add(found, name, value)
         return found
 
@@ -185,7 +201,7 @@ class RequestValues:
             if pair:
                 name, _, value = pair.partition(b"=")
                 name = decoded(name)
-                if name in self._names:
+                if name in self._names.all:
                     self.spend(_PAIR)
                     _add(found, name, decoded(value))
         return found

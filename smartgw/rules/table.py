@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.errors import Reason
-from smartgw.rules.criteria import RequestValues, TooManyLooksError, choose_pieces
+from smartgw.rules.criteria import AskedNames, RequestValues, TooManyLooksError, choose_pieces
 from smartgw.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
 from smartgw.rules.index import RouteIndex, Row, hosts_above, in_order
 from smartgw.rules.paths import (
@@ -147,7 +147,7 @@ class RouteTable:
         lists = {id(row.checks): row.checks for row in self.rows}
         checks = [check for some in lists.values() for check in some]
         choose_pieces(checks)
-        self._names = {check.name for check in checks}
+        self._names = AskedNames(checks)
         self._literal = rules.literal_paths
         self.index = RouteIndex(self.rows, fold=False)
         paths = [match.path for route in rules.routes for match in route.matches]
