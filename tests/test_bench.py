@@ -202,6 +202,7 @@ def test_the_history_has_one_column_for_each_release() -> None:
     page = history.with_release(page, "1.1", ROWS)
     assert "| case | 1.0 | 1.1 |" in page
     assert "| gone | 1.90 |  |\n| get-1k-c1 |  | 1.50 |" in page
+    page += f"\n{report.table(['other', 'table'], [['is', 'kept']])}"
     assert history.with_release(page, "1.1", ROWS) == page
 
 

@@ -14,8 +14,8 @@ from smartgw.scratch import PREFIX, ScratchFolder
 
 HELP = "translate the data path and discovery to machine code"
 EXAMPLES = """\
-The gateway is Python and runs as such. Compiled, its data path does the same with about a third
-less CPU, and so does what takes in the messages of hosts. What is compiled lies in the environment
+The gateway is Python and runs as such. Compiled, its data path does the same with about half
+the CPU, and the messages of hosts take a third less. What is compiled lies in the environment
 of this Python and is used by whatever starts after, as long as the source has not changed since.
 The wheels of a release come compiled. A clone needs mypy, setuptools and a C compiler:
 

@@ -29,7 +29,7 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
 def _columns(page: str) -> dict[str, dict[str, str]]:
     heads, _rule, *lines = (
         [cell.strip() for cell in line[1:-1].split("|")]
-        for line in page.splitlines()
+        for line in page.partition(report.END)[0].splitlines()
         if line.startswith("|")
     )
     return {
