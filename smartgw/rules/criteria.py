@@ -176,7 +176,7 @@ class RequestValues:
     def _read_headers(self) -> _Values:
         found: _Values = {}
         for line in self._lines:
-            # The first byte rules out most lines. That saves a fiftieth of a routed request.
+            # The first byte rules out most lines, and a lookup takes 500 instructions.
             if self._names.begins[line[0]] and (name := LINE_NAMES[line]) in self._names.all:
                 self.spend(_PAIR)
                 _add(found, name, line.partition(b":")[2].strip(b" \t"))
