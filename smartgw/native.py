@@ -125,6 +125,7 @@ measured to be worth it."""
 
 LIBRARY = "smartgw_native"
 """The name under which mypyc puts the code of all modules into one shared library."""
+CODE_FILE = f"{LIBRARY}__mypyc{EXTENSION_SUFFIXES[0]}"
 
 _ROOTS = Path(__file__).parents[1], Path(__file__).parents[1] / "hosts"
 _active = False
@@ -141,12 +142,20 @@ def sources() -> dict[str, Path]:
     return found
 
 
+def stub_file(module: str) -> str:
+    """Return the name of the library that imports a module from `CODE_FILE`.
+
+    A package shares one. Python finds a stub by the last name of its module, which others have too.
+    """
+    return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
+
+
 def place() -> Path:
     """Return the folder of the compiled modules for the present source and Python version."""
-    # The suffix names the ABI, which all builds of one Python version share.
-    digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
+    digest = hashlib.sha256()
     for module, path in sources().items():
-        digest.update(f"\0{module}\0".encode() + path.read_bytes())
+        # The name of the file has the ABI, which all builds of one Python version share.
+        digest.update(f"\0{module}\0{stub_file(module)}\0".encode() + path.read_bytes())
     folder = Path(LIBRARY, digest.hexdigest()[:16])
     of_wheel = _ROOTS[0] / folder
     return of_wheel if of_wheel.is_dir() else sysconfig.get_path("platlib") / folder
@@ -180,10 +189,8 @@ class _Finder(MetaPathFinder):
     """Finds the compiled modules and their shared library."""
 
     def __init__(self, folder: Path) -> None:
-        suffix = EXTENSION_SUFFIXES[0]
-        self._files = {m: folder.joinpath(*m.split(".")).with_suffix(suffix) for m in MODULES}
-        library = f"{LIBRARY}__mypyc"
-        self._files[library] = folder / f"{library}{suffix}"
+        self._files = {module: folder / stub_file(module) for module in MODULES}
+        self._files[f"{LIBRARY}__mypyc"] = folder / CODE_FILE
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

@@ -3,14 +3,17 @@
 The same source and tools give the same bytes, in whichever folder they lie.
 """
 
+import json
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -18,64 +21,37 @@ from pathlib import Path
 from smartgw import native
 from smartgw.scratch import ScratchFolder
 
-_BUILD = r"""
-import os, re, sys
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+_TRANSLATE = """
+import json, sys
 from mypyc.build import mypycify
-from setuptools import setup
-from distutils.ccompiler import CCompiler  # setuptools' own
 
-OPTIONS = "-fvisibility=hidden", "-fno-plt", "-w"
-GLUE = re.compile(
-    r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
-    r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)", re.MULTILINE)
-
-def compile(self, sources, output_dir=None, macros=None, include_dirs=None, debug=0,
-            extra_preargs=None, extra_postargs=None, depends=None):
-    macros, objects, last, options, build = self._setup_compile(
-        output_dir, macros, include_dirs, sources, depends, extra_postargs)
-    arguments = self._get_cc_args(options, debug, extra_preargs)
-    if len(sources) > 1:
-        # Each module begins with these two headers, which took a quarter of gcc's time.
-        self._compile(f"{header}.gch", f"build/__native_internal_{name}.h", ".h",
-                      arguments, last, options)
-    # The largest first, so that no core is left with one at the end.
-    files = sorted(build.items(), key=lambda item: -os.path.getsize(item[1][0]))
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        done = [pool.submit(self._compile, obj, src, ext, arguments, last, options)
-                for obj, (src, ext) in files]
-        for number, future in enumerate(done, 1):
-            future.result()
-            print("compiled", number, len(done), flush=True)
-    return objects
-
-CCompiler.compile = compile
-out, name, *files = sys.argv[1:]
-header = f"build/__native_{name}.h"
+name, *files = sys.argv[1:]
 library, *stubs = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
                            group_name=name, multi_file=True)
-for source in Path("build").glob("__native_*.c"):
-    source.write_text(GLUE.sub('__attribute__((optimize("O0"))) ', source.read_text()))
-library.extra_compile_args = [*library.extra_compile_args, *OPTIONS]
-for stub in stubs:
-    # Only for Python.h, which is compiled there already.
-    stub.extra_compile_args = [*library.extra_compile_args, "-include", header]
-    stub.include_dirs = library.include_dirs
-setup(name=name, ext_modules=[library, *stubs], packages=[], py_modules=[],
-      script_args=["-q", "build_ext", "--build-lib", out, "--build-temp", "objects"])
+options = [*library.extra_compile_args, *(f"-I{folder}" for folder in library.include_dirs)]
+with open("made.json", "w") as made:
+    json.dump([options, library.sources, {stub.name: stub.sources[0] for stub in stubs}], made)
 """
-"""A C file a module, so that all cores are at work and none needs much memory. -O1: the code is as
-fast as with -O2, measured, and made in three quarters of the time. `OPTIONS` spare the calls
-between modules the dynamic linker's tables. `GLUE` runs at an import, for callers in Python, or in
-a coroutine. Not to optimise it saves a fifth of the time. With -Og a request cost 4 % more."""
-
+"""Writes a C file for each module, and a stub that imports it. With -O1 the code is as fast as with
+-O2, and made in three quarters of the time. With -Og a request cost 4 % more."""
+_OPTIONS = ("-fvisibility=hidden", "-fno-plt", "-w")
+"""They spare the calls between modules the dynamic linker's tables."""
+_GLUE = re.compile(
+    r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
+    r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)",
+    re.MULTILINE,
+)
+"""Functions that run at an import, for callers in Python, or in a coroutine. Not to optimise them
+saves a fifth of the time."""
+_UNIT = 1_000_000
+"""Bytes of C for one run of the compiler. Its start takes time, and more bytes take memory."""
 _IDLE_PASSES = (
     *("cprop-registers", "dse", "forward-propagate", "if-conversion", "if-conversion2"),
     *("ipa-modref", "ipa-pure-const", "ipa-reference", "move-loop-invariants", "tree-bit-ccp"),
     *("tree-dse", "tree-loop-optimize", "tree-pta", "tree-reassoc", "tree-sink", "tree-slsr"),
+    *("thread-jumps", "tree-ccp", "tree-copy-prop", "tree-dominator-opts"),
 )
-"""These take an eighth of gcc's time, and find almost nothing in code that only calls CPython."""
+"""These take a fifth of gcc's time, and find almost nothing in code that only calls CPython."""
 
 _MYPY = """\
 [mypy]
@@ -120,26 +96,76 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         raise CompileError(lack)
     if not (find_spec("mypyc") and find_spec("setuptools")):
         raise CompileError("mypy or setuptools is missing; run: pip install mypy setuptools")
-    said = []
-    with (
-        ScratchFolder() as work,
-        subprocess.Popen(
-            [sys.executable, "-c", _BUILD, str(out), native.LIBRARY, *_copy_source(work.path)],
-            cwd=work.path,
-            env=_environment(),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        ) as process,
-    ):
-        for line in process.stdout or ():
-            match line.split():
-                case ["compiled", done, total]:
-                    show(f"{done} of {total} files")
-                case _:
-                    said.append(line)
-    if process.returncode:
-        raise CompileError("the compiler refused:\n" + "".join(said)[-4000:])
+    with ScratchFolder() as scratch:
+        work = scratch.path
+        _run([sys.executable, "-c", _TRANSLATE, native.LIBRARY, *_copy_source(work)], work)
+        options, sources, stubs = json.loads((work / "made.json").read_text())
+        cc = [*_cc(), *_python_options(), *options, *_OPTIONS, *_skipped_passes()]
+        # Each unit begins with this header, which took a quarter of gcc's time.
+        header = f"build/__native_{native.LIBRARY}.h"
+        internal = f"build/__native_internal_{native.LIBRARY}.h"
+        _run([*cc, "-c", internal, "-o", f"{header}.gch"], work)
+        cc += ["-include", header]
+        out.mkdir(parents=True)
+        units = _write_units(work, sources)
+        jobs = [[*cc, "-c", f"{unit}.c"] for unit in units]
+        for library, source in _write_stubs(work, stubs).items():
+            jobs.append([*cc, "-shared", source, "-o", str(out.absolute() / library)])
+        _run_all(jobs, work, show)
+        objects = [f"{unit}.o" for unit in units]
+        _run([*_cc(), "-shared", *objects, "-o", str(out.absolute() / native.CODE_FILE)], work)
+
+
+def _write_units(work: Path, sources: Iterable[str]) -> list[str]:
+    """Join C files into units of about `_UNIT` bytes. Return their names without `.c`."""
+    units = [""]
+    for source in sources:
+        text = _GLUE.sub('__attribute__((optimize("O0"))) ', (work / source).read_text())
+        if units[-1] and len(units[-1]) + len(text) > _UNIT:
+            units.append("")
+        units[-1] += text
+    names = [f"unit{number}" for number in range(len(units))]
+    for name, unit in zip(names, units, strict=True):
+        (work / f"{name}.c").write_text(unit)
+    return names
+
+
+def _write_stubs(work: Path, stubs: dict[str, str]) -> dict[str, str]:
+    """Join the stubs of modules. Return the C file of each library that `native.py` expects."""
+    joined: dict[str, str] = {}
+    for number, (module, source) in enumerate(stubs.items()):
+        library = native.stub_file(module)
+        joined[library] = f"{library}.c"
+        # Each has a function of this name, for Windows.
+        text = (work / source).read_text().replace("PyInit___init__", f"unused{number}")
+        with (work / joined[library]).open("a") as file:
+            file.write(text)
+    return joined
+
+
+def _run_all(jobs: Sequence[list[str]], work: Path, show: Callable[[str], None]) -> None:
+    """Run commands on all cores. Raises CompileError."""
+    pool = ThreadPoolExecutor(len(os.sched_getaffinity(0)))
+    try:
+        for done, _ in enumerate(pool.map(lambda job: _run(job, work), jobs), 1):
+            show(f"{done} of {len(jobs)} files")
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _run(command: list[str], work: Path) -> None:
+    # mypyc writes some code in the order of sets.
+    env = os.environ | {"PYTHONHASHSEED": "0"}
+    ran = subprocess.run(command, cwd=work, env=env, capture_output=True, text=True, check=False)
+    if ran.returncode:
+        raise CompileError("the compiler refused:\n" + (ran.stdout + ran.stderr)[-4000:])
+
+
+def _python_options() -> list[str]:
+    """Return what the compiler needs for an extension of this Python."""
+    options = [*sysconfig.get_config_vars("CFLAGS", "CCSHARED"), os.environ.get("CFLAGS", "")]
+    headers = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
+    return [*shlex.split(" ".join(options)), *headers]
 
 
 def _cc() -> list[str]:
@@ -153,16 +179,6 @@ def _skipped_passes() -> list[str]:
         [*_cc(), *options, "-Werror", "-E", "-xc", os.devnull], capture_output=True, check=False
     )
     return [] if tried.returncode else options
-
-
-def _environment() -> dict[str, str]:
-    return os.environ | {
-        "CC": shlex.join([*_cc(), *_skipped_passes()]),
-        # Python's own options would have the libraries search the folders of this machine.
-        "LDSHARED": shlex.join([*_cc(), "-shared"]),
-        # mypyc writes some code in the order of sets.
-        "PYTHONHASHSEED": "0",
-    }
 
 
 def _copy_source(work: Path) -> list[str]:
