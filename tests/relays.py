@@ -16,12 +16,14 @@ from typing import Self
 
 class Relay:
     """`delay`: seconds that each piece of an answer is held back. `answer`: said instead of any.
+    `dropping`: so many of the next connections are closed at once.
 
     With an `address` it listens there, at the server's own port, and its clients come from there.
     """
 
     def __init__(self, to_port: int, address: str = "") -> None:
         self.delay = 0.0
+        self.dropping = 0
         self.answer: bytes | None = None
         self._to = to_port
         self._open: list[socket.socket] = []
@@ -69,6 +71,10 @@ class Relay:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
+                if self.dropping:
+                    self.dropping -= 1
+                    client.close()
+                    continue
                 try:
                     server = socket.create_connection(
                         ("127.0.0.1", self._to), source_address=self._source

@@ -75,12 +75,14 @@ class ConnectFailed(Exception):
     """No verified connection could be opened, and no part of a request was sent.
 
     `silent`: there was no response at all, not even a refusal.
+    `dropped`: the other side accepted the connection, and ended it before the proof.
     """
 
-    def __init__(self, verdict: Verdict, *, silent: bool = False) -> None:
+    def __init__(self, verdict: Verdict, *, silent: bool = False, dropped: bool = False) -> None:
         super().__init__(verdict.detail)
         self.verdict = verdict
         self.silent = silent
+        self.dropped = dropped
 
 
 class Challenging:
@@ -339,7 +341,8 @@ class Dialler:
                 raise ConnectFailed(Verdict(Proof.NOT_TRIED, text)) from None
             detail = os.strerror(error.errno) if error.errno and error.errno > 0 else "no address"
             verdict = Verdict(Proof.UNREACHABLE, detail)
-            raise ConnectFailed(verdict, silent=error.errno in _NOBODY) from None
+            dropped = error.errno in (errno.ECONNRESET, errno.EPIPE)
+            raise ConnectFailed(verdict, silent=error.errno in _NOBODY, dropped=dropped) from None
         try:
             async with asyncio.timeout(self._challenge_timeout):
                 verdict = await proven
@@ -351,7 +354,7 @@ class Dialler:
             connection.transport.abort()
             raise
         if not verdict.ok:
-            raise ConnectFailed(verdict)
+            raise ConnectFailed(verdict, dropped=verdict.reason is Proof.UNREACHABLE)
         return connection
 
     def _exhausted(self, text: str) -> None:

@@ -7,6 +7,7 @@ changes.
 import logging
 import random
 import ssl
+import time
 from collections.abc import Mapping
 from typing import cast
 
@@ -25,8 +26,38 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 # A gateway that could not be reached is tried again in the background, so that no request waits
 # for one that is still away.
 _PROBE_SECONDS = 5.0
+FIRST_DIALS, _MOST_DIALS = 32, 256
+_BUSY = Verdict(Proof.UNREACHABLE, "busy with handshakes")
 
 _log = logging.getLogger(__name__)
+
+
+class DialWindow:
+    """How many TLS connections may be opened to a gateway at once: `size`.
+
+    The handshakes of all its peers share its CPU and one limit. So the window grows and shrinks
+    like that of TCP (RFC 5681 3.1).
+    """
+
+    __slots__ = ("_halved_at", "size")
+
+    def __init__(self) -> None:
+        self.size = FIRST_DIALS
+        self._halved_at = 0.0
+
+    def succeed(self, *, wanted: bool) -> None:
+        """Count a new connection. `wanted`: requests still wait."""
+        self.size = min(self.size + 1, _MOST_DIALS) if wanted else FIRST_DIALS
+
+    def back_off(self, began: float, now: float) -> bool:
+        """Count a lost handshake. Return False if fewer at once cannot help."""
+        if began < self._halved_at:
+            return True
+        if self.size == 1:
+            self.size = FIRST_DIALS
+            return False
+        self.size, self._halved_at = self.size // 2, now
+        return True
 
 
 class GatewayEndpoint(PoolEndpoint):
@@ -37,7 +68,7 @@ class GatewayEndpoint(PoolEndpoint):
         probed: this gateway is checked again in the background. `probing`: a check is in progress.
     """
 
-    __slots__ = ("failing", "gateway", "probed", "probing")
+    __slots__ = ("failing", "gateway", "probed", "probing", "window")
 
     def __init__(self, pool: "PeerPool", gateway: Gateway) -> None:
         super().__init__(pool)
@@ -45,6 +76,7 @@ class GatewayEndpoint(PoolEndpoint):
         self.failing = ""
         self.probed = False
         self.probing = False
+        self.window = DialWindow()
 
 
 class PeerPool(ExchangePool):
@@ -98,16 +130,36 @@ class PeerPool(ExchangePool):
 
     # ---- opening ----
 
+    def wants_one(self) -> bool:
+        return super().wants_one() and bool(self._choices())
+
     def open_one(self) -> None:
-        gates = [gate for gate in self._gates if gate.is_wanted()]
-        self.open_at(min(gates, key=lambda gate: (bool(gate.failing), gate.load, random.random())))
+        self.open_at(min(self._choices(), key=lambda gate: (gate.load, random.random())))
+
+    def _choices(self) -> list[GatewayEndpoint]:
+        """Return the gateways to dial now. A request rather waits for one that works."""
+        gates = [gate for gate in self._gates if not gate.failing] or self._gates
+        return [gate for gate in gates if gate.is_wanted() and not self._is_crowded(gate)]
+
+    def _is_crowded(self, gate: GatewayEndpoint) -> bool:
+        return gate.dialling >= gate.window.size and not self._cluster.plain
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a peer connection. These are always verified."""
-        gateway = cast("GatewayEndpoint", endpoint).gateway
-        opening = PeerOpening(self._cluster, gateway, self._ring, self.pools.loop)
+        """Open a peer connection. These are always verified; `prove` tells that it is a check."""
+        gate = cast("GatewayEndpoint", endpoint)
+        opening = PeerOpening(self._cluster, gate.gateway, self._ring, self.pools.loop)
         tls = None if self._cluster.plain else self._links.tls
-        return await self.pools.dialler.dial_gateway(gateway, tls, opening, opening)
+        began, heard = time.monotonic(), gate.heard
+        try:
+            return await self.pools.dialler.dial_gateway(gate.gateway, tls, opening, opening)
+        except ConnectFailed as failed:
+            busy = failed.dropped or (failed.silent and gate.heard > heard)
+            if prove or tls is None or gate.failing or not busy:
+                raise
+            if not gate.window.back_off(began, time.monotonic()):
+                raise
+            self.count_failure(failed.verdict)
+            raise ConnectFailed(_BUSY) from None
 
     def answered(self) -> None:
         self.pools.handler.peer_heard(self.cluster_id)
@@ -116,7 +168,8 @@ class PeerPool(ExchangePool):
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
     ) -> bool:
         # The list may have changed meanwhile.
-        if endpoint.retired or (connection is not None and not self._is_listed(connection)):
+        unlisted = connection is not None and not self._is_listed(connection)
+        if endpoint.retired or unlisted or verdict is _BUSY:
             if connection is not None:
                 connection.close()
             self.dial()
@@ -140,6 +193,17 @@ class PeerPool(ExchangePool):
         if isinstance(opening, PeerOpening):
             keep = min(keep, opening.kept)
         endpoint.adopt(connection, keep)
+        gate.window.succeed(wanted=bool(self.waiting))
+        # One in its place, and one by which the window has grown.
+        self.dial()
+        self.dial()
+
+    def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
+        super().tell(endpoint, verdict)
+        crowded = self._is_crowded(cast("GatewayEndpoint", endpoint))
+        if crowded and verdict.reason is Proof.TIMEOUT and self.doubts_all():
+            # Else they would wait for one timeout after another.
+            self.turn_away(Reason.CONNECT_TIMEOUT)
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.link_failures[verdict.reason] += 1

@@ -405,7 +405,8 @@ class ExchangePool(ConnectionPool):
         left.
         """
         exchange = endpoint.next_waiting()
-        if exchange is not None and self.waiting.count_failure(exchange) >= len(self.endpoints):
+        failures = 0 if exchange is None else self.waiting.count_failure(exchange)
+        if exchange is not None and failures >= len(self.endpoints) and self.doubts_all():
             self.waiting.take(exchange)
             moving = refused_as_elsewhere(verdict)
             reason = ANSWER_FOR[verdict.reason]

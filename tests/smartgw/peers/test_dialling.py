@@ -18,16 +18,17 @@ from smartgw.transport import headers
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.dialler import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.peer_pool import PeerLinks
+from smartgw.transport.upstream.peer_pool import FIRST_DIALS, DialWindow, PeerLinks
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.tasks import end
 from tests.forwarders import cluster_key, entry, list_text
 from tests.listening import listening
 from tests.servers import PATIENCE
 
-AWAY, SOUND = 7001, 7002
+AWAY, SOUND, SILENT = 7001, 7002, 7003
 
 
 class Pools:
@@ -36,7 +37,7 @@ class Pools:
     def __init__(self) -> None:
         self.asked: Counter[int] = Counter()
         self.tasks: list[asyncio.Task[None]] = []
-        self.dialling, self.idle, self.limit = 0, 75.0, 100
+        self.dialling, self.idle, self.limit = 0, 75.0, 1_000
         self.loop = asyncio.get_running_loop()
         self.wanting: dict[object, None] = {}
         self.resting: dict[object, None] = {}
@@ -63,15 +64,18 @@ class Pools:
         if gateway.port == AWAY and not self.hang:
             self.refused.set()
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "refused"))
+        if gateway.port == SILENT:
+            await asyncio.sleep(0)
+            raise ConnectFailed(Verdict(Proof.TIMEOUT, "no connection in time"), silent=True)
         if gateway.port == AWAY:
             self.hanging.set()
         await asyncio.Event().wait()
 
 
-def linked(pools: Any, *ports: int) -> tuple[PeerLinks, Any]:
+def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, Any]:
     """The links of c1, and that to c2, whose gateways are at these ports."""
     links = PeerLinks(pools)
-    gateways = [f"http://127.0.0.1:{port}" for port in ports]
+    gateways = [f"{scheme}://127.0.0.1:{port}" for port in ports]
     clusters = parse(list_text(entry("c1", "http://127.0.0.1:7000"), entry("c2", *gateways)))
     peers = {"c2": (cluster_key("c2").public_key,)}
     ring = Keyring("c1", (cluster_key("c1"),), peers)
@@ -101,9 +105,47 @@ async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
         assert not pools.failed
     finally:
         links.close()
-        for task in pools.tasks:
-            task.cancel()
-        await asyncio.gather(*pools.tasks, return_exceptions=True)
+        await end(*pools.tasks)
+
+
+async def test_a_burst_waits_for_the_gateway_that_works() -> None:
+    """4.5: only some handshakes begin at once. No request fails at a gateway that is away."""
+    pools: Any = Pools()
+    links, link = linked(pools, AWAY, SOUND, scheme="https")
+    try:
+        for _ in range(3 * FIRST_DIALS):
+            link.take(Waiting())
+        async with asyncio.timeout(PATIENCE):
+            await pools.refused.wait()
+        await asyncio.sleep(0)
+        assert pools.asked == {AWAY: FIRST_DIALS, SOUND: FIRST_DIALS}
+        assert not pools.failed
+    finally:
+        links.close()
+        await end(*pools.tasks)
+
+
+async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
+    """4.5, 5.1: also the requests for which no handshake has begun fail over then."""
+    pools: Any = Pools()
+    _, link = linked(pools, SILENT, scheme="https")
+    for _ in range(3 * FIRST_DIALS):
+        link.take(Waiting())
+    await pools.tasks[0]
+    assert len(pools.failed) == 3 * FIRST_DIALS
+    await end(*pools.tasks)
+
+
+def test_lost_handshakes_halve_the_window_once_a_round() -> None:
+    """4.5: those that began together count as one. A gateway that loses a single one has failed."""
+    window = DialWindow()
+    window.succeed(wanted=True)
+    sizes = [window.size]
+    for began in range(1, 6):
+        assert all(window.back_off(began, began + 0.5) for _ in range(10))
+        sizes.append(window.size)
+    assert sizes == [33, 16, 8, 4, 2, 1]
+    assert not window.back_off(6, 6.5)
 
 
 class Handler:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import socket
@@ -14,11 +15,13 @@ from pathlib import Path
 import pytest
 
 from smartgw.peers import certificate
+from smartgw.transport.upstream.peer_pool import FIRST_DIALS
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity
 from tests.federation import Federation
 from tests.gateway import Gateway, Host, wait_until
 from tests.raw_http import Answer, Downstream
+from tests.relays import Relay
 from tests.servers import PATIENCE, free_port
 from tests.upstreams import HANDSHAKE, Connection, Request, accept, each
 
@@ -503,6 +506,30 @@ def test_the_load_goes_to_all_gateways_of_a_peer(clusters: Federation, app: str)
         clusters.follow()
         slow.stop()
         second.stop()
+
+
+@pytest.mark.parametrize("clusters", ["tls"], indirect=True)
+def test_a_burst_at_a_gateway_that_drops_handshakes(clusters: Federation, app: str) -> None:
+    """4.5: as it does above its limit. Each request gets a link, also those beyond the first."""
+
+    def hold(connection: Connection, request: Request) -> None:
+        accept(connection, request)
+        connection.ended()
+
+    host = clusters.host("c2", app, each(hold))
+    with contextlib.ExitStack() as stack:
+        stack.callback(host.stop)
+        relay = stack.enter_context(Relay(clusters.links["c2"]))
+        relay.dropping = 3
+        stack.callback(clusters.follow)
+        clusters.follow(changed={"c2": {"gateways": [f"https://127.0.0.1:{relay.port}"]}})
+        entry = clusters.gateways["c1"]
+        clients = [stack.enter_context(entry.downstream()) for _ in range(2 * FIRST_DIALS)]
+        entry.freeze()
+        for client in clients:
+            client.send(HANDSHAKE.format(hostname=host.hostname).encode())
+        entry.thaw()
+        assert {client.head().status for client in clients} == {101}
 
 
 def _accepted(gateway: Gateway) -> float:
