@@ -82,13 +82,18 @@ class Records:
             secret = secrets[f"{side}_TRAFFIC_SECRET_0"]
             return b"".join(_record_13(secret, n, message) for n in range(first, self._sealed))
         own, other = (hello[11:43] for hello in self._hellos)
-        keys = _key_block(secrets["CLIENT_RANDOM"], other + own)
+        if self.tls.server_side:
+            block = _key_block(secrets["CLIENT_RANDOM"], own + other)
+            keys = block[32:64], block[68:72]
+        else:
+            block = _key_block(secrets["CLIENT_RANDOM"], other + own)
+            keys = block[:32], block[64:68]
         # Finished was the first record.
-        return b"".join(_record_12(keys, n + 1, message) for n in range(first, self._sealed))
+        return b"".join(_record_12(*keys, n + 1, message) for n in range(first, self._sealed))
 
 
 def forgeable(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
-    """Prepare a context for `Records.forged`. With TLS 1.2 it must be a client's."""
+    """Prepare a context for `Records.forged`."""
     context.keylog_filename = str(folder / "keys.log")
     context.set_ciphers(_CIPHER)
     if context.protocol == ssl.PROTOCOL_TLS_SERVER:
@@ -118,9 +123,9 @@ def _key_block(master: bytes, randoms: bytes) -> bytes:
     return block
 
 
-def _record_12(keys: bytes, number: int, message: bytes) -> bytes:
-    """RFC 5288 3, from a client."""
+def _record_12(key: bytes, salt: bytes, number: int, message: bytes) -> bytes:
+    """RFC 5288 3."""
     start, nonce = _HANDSHAKE + b"\x03\x03", number.to_bytes(8)
     covered = nonce + start + len(message).to_bytes(2)
-    body = nonce + AESGCM(keys[:32]).encrypt(keys[64:68] + nonce, message, covered)
+    body = nonce + AESGCM(key).encrypt(salt + nonce, message, covered)
     return start + len(body).to_bytes(2) + body

@@ -2,11 +2,15 @@
 
 import asyncio
 import errno
+import logging
 import ssl
 
 from smartgw.transport.sockets import unread
 from smartgw.transport.tls import TlsLayer, at_once
 from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+
+_warn = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
 
 class TlsClient(TlsLayer):
@@ -16,7 +20,7 @@ class TlsClient(TlsLayer):
         outcome: why the handshake has failed, or None after its success.
     """
 
-    __slots__ = ("_fd", "_next", "outcome")
+    __slots__ = ("_fd", "_next", "_renegotiated", "outcome")
 
     def __init__(
         self,
@@ -29,6 +33,7 @@ class TlsClient(TlsLayer):
         super().__init__(loop, flush_queue)
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
         self._fd = -1
+        self._renegotiated = False
         self._next: asyncio.Protocol | None = above
         self.outcome: asyncio.Future[Exception | None] = loop.create_future()
 
@@ -41,12 +46,22 @@ class TlsClient(TlsLayer):
         if not self.outcome.done():
             self.outcome.set_result(exc or ConnectionResetError(errno.ECONNRESET, "no handshake"))
         self._next = None
+        tls = self._tls
+        if self._renegotiated and tls is not None and tls.version() is None:
+            text = "renegotiated TLS, and its connection ended; let it use TLS 1.3"
+            _warn(logging.WARNING, "renegotiation", f"{tls.server_hostname} {text}")
         try:
             if exc is not None and self._above is not None:
                 # An early response may lie in the socket behind a write that failed (RFC 9112 9.5).
                 self._decrypt(bytes(self._unread or b"") + unread(self._fd))
         finally:
             super().connection_lost(exc)
+
+    def _respond(self) -> None:
+        # There is no version during a handshake, or after a bad record, which closes the socket.
+        if self._tls is not None and not self.transport.is_closing():
+            self._renegotiated = self._tls.version() is None
+        self._flush()
 
     def _shake_hands(self, data: bytes) -> None:
         above = self._next

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 
 from smartgw_certs.local import new_authority
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from tests.gateway import Cluster, Host
+from tests.gateway import Cluster, Host, wait_until
 from tests.raw_http import Downstream
 from tests.ruled import FAR
 from tests.servers import PATIENCE
@@ -27,6 +28,7 @@ _PLACES = 40
 # Handshake messages: a type, and the length of what follows (RFC 8446 4).
 _HALF_A_TICKET = b"\x04\0\1\0"
 _HALF_A_KEY_UPDATE = b"\x18\0\0\1"
+_HELLO_REQUEST = b"\0\0\0\0"
 _CLIENT_HELLO = b"\1\0\0\0"
 
 
@@ -38,8 +40,7 @@ class Site:
         ca, pem = folder / "hosts.pem", folder / "host.pem"
         ca.write_bytes(authority.root)
         pem.write_bytes(b"".join(authority.sign([FAR], time.time())))
-        self._context = forgeable(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), folder)
-        self._context.load_cert_chain(pem)
+        self._pem, self._folder = pem, folder
         self.port, https = serving_https(folder)
         self.gateway = cluster.gateway(
             {
@@ -50,11 +51,16 @@ class Site:
             }
         )
 
-    def host(self, script: Script = serve) -> Host:
+    def host(
+        self, script: Script = serve, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
+    ) -> Host:
         """A host whose connections have `Records` as their socket."""
+        context = forgeable(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), self._folder)
+        context.load_cert_chain(self._pem)
+        context.maximum_version = version
 
         def over_tls(connection: Connection) -> None:
-            connection.socket = cast("socket.socket", Records(connection.socket, self._context))
+            connection.socket = cast("socket.socket", Records(connection.socket, context))
             script(connection)
 
         def responder(host: Host) -> ChallengeResponder:
@@ -161,6 +167,28 @@ def test_a_client_that_renegotiates_is_let_go(site: Site, tmp_path: Path) -> Non
         client.plain.sendall(client.forged(_CLIENT_HELLO))
         assert client.plain.recv(1_024)[:1] == b"\x15"  # an alert (RFC 5246 6.2.1)
         assert not client.plain.recv(1_024)
+
+
+def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
+    """3.6: the rest of the body cannot be sent, and the log says why."""
+    begun = threading.Event()
+
+    def renegotiate(connection: Connection) -> None:
+        connection.head()
+        tls = records(connection)
+        tls.plain.sendall(tls.forged(_HELLO_REQUEST))
+        tls.plain.recv(1)  # of the gateway's ClientHello
+        begun.set()
+        while tls.plain.recv(65_536):
+            pass
+
+    host = site.host(renegotiate, ssl.TLSVersion.TLSv1_2)
+    with site.gateway.downstream() as client:
+        client.send(post(host, 4))
+        assert begun.wait(PATIENCE)
+        client.send(b"body")
+        assert client.answer("POST").status == 502
+    wait_until(lambda: f"{FAR} renegotiated TLS" in site.gateway.log())
 
 
 def test_handshakes_of_one_address_leave_places_free(site: Site) -> None:
