@@ -164,6 +164,7 @@ class SmartGateway:
                 await self._data_plane.order(DrainStep.RESUME)
                 await self._api_listeners.open_internal(self._listeners.internal.socket)
                 await taking.take()
+                self.watch.report_now()  # the last one may be that of the generation before
                 _log.info("took over from the generation before")
             else:
                 await self._api_listeners.open_internal(self._listeners.internal.socket)
@@ -409,6 +410,7 @@ class SmartGateway:
 
     async def _taken_over(self) -> None:
         """Stop accepting, because the next generation serves now."""
+        self.watch.hand_over()
         await self.leaving.begin(wait=False, final=True)
         await self._api_listeners.close_internal()
         await self.dns.release()

@@ -180,6 +180,7 @@ class ProblemWatch:
         self._news = asyncio.Event()
         gateway.acceptance.on_report = self.report_now
         self._due = self._reported_at = 0.0
+        self._handed_over = False
         self._places: tuple[tuple[str, str], ...] = ()
         self._gone: dict[str, _Unreachable] = {}
         self._zones: dict[str, Zone | None] = {}
@@ -203,6 +204,10 @@ class ProblemWatch:
             asyncio.create_task(self._run(), name="problems"),
             asyncio.create_task(self._reach.run(), name="reach of peers"),
         ]
+
+    def hand_over(self) -> None:
+        """Report no more, not even the end: the next generation has the same name."""
+        self._handed_over = True
 
     async def stop(self) -> None:
         """Tell the others that this gateway ends in order, and stop."""
@@ -551,8 +556,9 @@ class ProblemWatch:
 
     def report_now(self, *, leaving: bool = False) -> None:
         """Send this gateway's report to all others."""
-        self._reported_at = time.monotonic()
-        self._send(self._made(leaving=leaving))
+        if not self._handed_over:
+            self._reported_at = time.monotonic()
+            self._send(self._made(leaving=leaving))
 
     def relay(self, report: GatewayReport) -> None:
         """Take the report of a gateway apart, and send it to all others."""

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from smartgw_hosts.ownership.formula import owner
 from tests.gateway import Cluster, Gateway, wait_until
-from tests.servers import Nats, free_port
+from tests.generations import Successor, clean, exit_code, handing_over
+from tests.servers import PATIENCE, Nats, free_port
 from tests.smartgw.test_clusters import config, listed
 from tests.stores import BUCKET
 from tests.validators import list_text
@@ -47,6 +48,32 @@ def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> 
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
         assert f"Writes to {apps[2]} get 502" in gateway.problems()["cluster_unreachable"]["effect"]
     finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_the_next_generation_alone_reports() -> None:
+    """17.5, 11.1: both have one name, so the end of the old one is not the gateway's."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    shared = {"state": {"bucket": BUCKET}}
+    before = handing_over(cluster, {**shared, "processes": {"drain": PATIENCE}})
+    after = Successor(before)
+    try:
+        other = cluster.gateway(shared)
+
+        def modes() -> list[str]:
+            found = json.loads(other.internal("/api/v3/gateways")[1])["gateways"]
+            return [one["mode"] for one in found]
+
+        with before.downstream() as kept:
+            kept.send(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
+            kept.answer()
+            after.start()
+            wait_until(lambda: modes() == ["live", "live"])
+        assert exit_code(before) == 0
+        assert modes() == ["live", "live"]
+    finally:
+        clean(after, before)
         cluster.stop()
         cluster.nats.stop()
 
