@@ -397,12 +397,14 @@ async def first_rows(
     wanted: Callable[[T], bool],
     *,
     largest: bool = False,
+    name: Callable[[T], str] = lambda _: "",
 ) -> tuple[list[T], int, int]:
     """Return the first rows by a column, the number of those wanted, and of all.
 
-    Traffic has its turn between slices. `largest`: the largest first. None is last.
+    Traffic has its turn between slices. `largest`: the largest first. None is last. Ties are in the
+    order of `name`.
     """
-    first, seen, left = _FirstRows(column, most, largest=largest), 0, iter(rows)
+    first, seen, left = _FirstRows(column, name, most, largest=largest), 0, iter(rows)
     until = time.perf_counter() + _SLICE
     while some := [*islice(left, _AT_ONCE)]:
         seen += len(some)
@@ -413,6 +415,13 @@ async def first_rows(
     return first.rows(), first.seen, seen
 
 
+class _Backwards(str):
+    """A text that sorts in the opposite order."""
+
+    __slots__ = ()
+    __lt__, __gt__ = str.__gt__, str.__lt__
+
+
 class _FirstRows(Generic[T]):
     """Keeps the first `most` rows by the value of a column, None last.
 
@@ -420,12 +429,15 @@ class _FirstRows(Generic[T]):
     would wait for a sort.
     """
 
-    def __init__(self, column: Callable[[T], Any], most: int, *, largest: bool) -> None:
+    def __init__(
+        self, column: Callable[[T], Any], name: Callable[[T], str], most: int, *, largest: bool
+    ) -> None:
         self.seen = 0
         self._column = column
+        self._name = name
         self._most = most
         self._largest = largest
-        self._kept: list[tuple[tuple[bool, Any], int, T]] = []
+        self._kept: list[tuple[tuple[bool, Any, str], int, T]] = []
 
     def add(self, rows: Iterable[T]) -> None:
         """Look at more rows."""
@@ -433,8 +445,9 @@ class _FirstRows(Generic[T]):
         last = 0 if largest else -1
         for row in rows:
             self.seen += 1
-            value = self._column(row)
-            key = (value is None) != largest, 0 if value is None else value
+            value, name = self._column(row), self._name(row)
+            tie = _Backwards(name) if largest else name
+            key = (value is None) != largest, 0 if value is None else value, tie
             entry = key, -self.seen if largest else self.seen, row
             if len(kept) < self._most:
                 insort(kept, entry)

@@ -338,6 +338,7 @@ async def _first(
         *(rows, columns[column], asked.limit),
         lambda row: not text or table.matches(row, text),
         largest=asked.sort.startswith("-"),
+        name=next(iter(table.columns.values())),
     )
     made = []
     for row in first:

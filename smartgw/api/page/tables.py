@@ -26,7 +26,7 @@ class SortableTable(Protocol[R_contra]):
 
     @property
     def columns(self) -> Mapping[str, Column[R_contra]]:
-        """The columns to sort by."""
+        """The columns to sort by. The first is the id, which decides ties."""
 
     def urgency(self, row: R_contra) -> tuple[int, str]:
         """Return a key that sorts what is wrong first, then by id."""

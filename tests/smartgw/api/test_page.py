@@ -304,6 +304,10 @@ async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
     assert await told("apps") == (["bank", "shop"], 2, 2)
     assert await told("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
     assert (await visitor.ask("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
+    # Ties are in the order of their ids, whichever way it is sorted.
+    for order in ("limit", "-limit"):
+        assert (await told("apps", f"sort={order}"))[0] == ["bank", "shop"]
+    assert (await told("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
 
 
 async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
