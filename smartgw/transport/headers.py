@@ -24,6 +24,8 @@ from smartgw_hosts.http.heads import (
     FieldNames,
     RequestHead,
     ResponseHead,
+    is_line,
+    parse_parts,
     parse_response,
 )
 from smartgw_hosts.http.syntax import members, name_as_read, only
@@ -246,11 +248,13 @@ _HOST_AT: Final = 2
 """The line of `ForwardedHeaders.lines` with the host that the client asked for."""
 _MARK_FIELD: Final = b"x-smartgw-forward: "
 _ID_FIELD: Final = b"X-Request-Id: "
-_REMAINING: Final = b"\r\nX-RateLimit-Remaining: "
-_LIMIT_LINES: Final = re.compile(
-    rb"\r\n(X-RateLimit-Remaining: [0-9]+)\r\n(X-RateLimit-Reset: [0-9]+)"
-    rb"\r\n(RateLimit-Policy: [ -~]+)\r\n(RateLimit: [ -~]+)"
-).fullmatch
+_LAST_LINES: Final = [
+    b"X-RateLimit-Remaining: ",
+    b"X-RateLimit-Reset: ",
+    b"RateLimit-Policy: ",
+    b"RateLimit: ",
+]
+"""How the last lines of a peer's response begin."""
 
 
 def forward_head(
@@ -262,7 +266,7 @@ def forward_head(
 ) -> bytes:
     """Return the request head for a peer's gateway, with the empty line at its end.
 
-    The fields that differ in each request come first. `without_mark` removes them, so the parser
+    The fields that differ in each request come first. `parse_forward` removes them, so the parser
     can reuse its result for the rest. The receiver restores most other fields from the forward
     token.
     """
@@ -294,29 +298,29 @@ def bounds_on_link(bounds: Bounds) -> Bounds:
     )
 
 
-def without_mark(head: bytes) -> tuple[bytes, dict[int, bytes]]:
-    """Remove the fields that `forward_head` put first, and return the rest and their values.
+def parse_forward(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
+    """Parse a request head from a peer's gateway, as `parse_request` does.
 
-    `head` has no empty line at its end. A head without these fields is returned unchanged.
+    It notes the fields that `forward_head` put first. The result always has a forward token,
+    possibly an empty one.
     """
-    parts = head.split(b"\r\n", 3)
-    if len(parts) < 2 or not parts[1].startswith(_MARK_FIELD):
-        return head, {}
-    notes = {FORWARD: parts.pop(1)[len(_MARK_FIELD) :]}
-    if len(parts) > 1 and parts[1].startswith(_ID_FIELD):
-        notes[REQUEST_ID] = parts.pop(1)[len(_ID_FIELD) :]
-    return b"\r\n".join(parts), notes
-
-
-def noted(request: RequestHead, notes: dict[int, bytes]) -> dict[int, bytes]:
-    """Return the captured fields of a request, together with those of `without_mark`.
-
-    A peer's request always has a forward token here, possibly an empty one.
-    """
-    if FORWARD in notes and FORWARD in request.noted:
-        # One mark more is one too many, wherever it stands.
-        notes[FORWARD] += b", " + request.noted[FORWARD]
-    return {FORWARD: b"", **request.noted, **notes}
+    first, _, fields = head.partition(b"\r\n")
+    mark = request_id = None
+    if fields.startswith(_MARK_FIELD):
+        mark, _, fields = fields.partition(b"\r\n")
+        if fields.startswith(_ID_FIELD):
+            request_id, _, fields = fields.partition(b"\r\n")
+    request = parse_parts(first, fields, names, bounds)
+    noted = request.noted = request.noted.copy()
+    if mark is None:
+        noted.setdefault(FORWARD, b"")
+        return request
+    # One mark more is one too many, wherever it stands.
+    mark, other = mark[len(_MARK_FIELD) :], noted.get(FORWARD)
+    noted[FORWARD] = mark if other is None else b"%b, %b" % (mark, other)
+    if request_id is not None:
+        noted[REQUEST_ID] = request_id[len(_ID_FIELD) :]
+    return request
 
 
 def parse_peer_response(
@@ -327,14 +331,23 @@ def parse_peer_response(
     The numbers of its rate limit differ in each response, and come last. Without them the parser
     can reuse its result, which saves a fifteenth of a forward.
     """
-    start = head.rfind(_REMAINING)
-    limits = _LIMIT_LINES(head, start) if start > 0 and len(head) <= bounds.field_line else None
-    if limits is not None:
-        response = parse_response(head[:start], names, bounds, request_method)
+    lines = head.rsplit(b"\r\n", len(_LAST_LINES))
+    rest = lines.pop(0)
+    if len(head) <= bounds.field_line and _are_limits(lines):
+        response = parse_response(rest, names, bounds, request_method)
         if not response.nominated:
-            response.lines.extend(limits.groups())
+            response.lines += lines
             return response
     return parse_response(head, names, bounds, request_method)
+
+
+def _are_limits(lines: list[bytes]) -> bool:
+    if len(lines) != len(_LAST_LINES):
+        return False
+    for place, line in enumerate(lines):
+        if not line.startswith(_LAST_LINES[place]) or not is_line(line):
+            return False
+    return True
 
 
 def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None) -> None:

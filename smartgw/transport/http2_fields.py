@@ -98,6 +98,8 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
             raise MessageRefused(
                 400, "the method is not in upper case, though some hosts read it so"
             )
+        if lines:
+            text = b"\r\n" + text
         if protocol is not None:
             method = b"GET"
             key = base64.b64encode(os.urandom(16))
@@ -128,10 +130,10 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
 def _read_section(fields: Fields) -> Section:
     """Return the fields after the pseudo-header fields.
 
-    These are Host, all other fields as lines that begin with CRLF, their number, and whether one is
-    Content-Length.
+    These are Host, all other fields as lines with CRLF between them, their number, and whether one
+    is Content-Length.
     """
-    lines = [b""]
+    lines: list[bytes] = []
     cookies: list[bytes] = []
     host = None
     sized = False
@@ -146,7 +148,7 @@ def _read_section(fields: Fields) -> Section:
     if cookies:
         # Browsers send each apart; hosts of HTTP/1 take one field only (RFC 9113 8.2.3).
         lines.append(b"cookie: " + b"; ".join(cookies))
-    return host, b"\r\n".join(lines), len(lines) - 1, sized
+    return host, b"\r\n".join(lines), len(lines), sized
 
 
 def request_fields(

@@ -444,3 +444,29 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
             except MessageRefused as refusal:
                 read.append((refusal.status, refusal.reason))
         assert read[0] == read[1]
+
+
+@pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
+def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
+    """3.5: wherever Host stands. Node.js and wrk may put it behind the caller's fields."""
+    names = FieldNames(kind)
+    first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, Bounds())
+    names.lines.clear()
+    second = parse_request(b"GET /2 HTTP/1.1\r\n" + head, names, Bounds())
+    assert (second.target, second.authority, second.lines) == (b"/2", b"a", first.lines)
+    assert not names.lines
+
+
+@pytest.mark.parametrize(
+    ("valid", "other"),
+    [
+        (b"X-A: 1\r\nHost: a", b"Host: b\r\nX-A: 1\r\nHost: a"),
+        (b"Host: a\r\nX-A: 1", b"X-A: 1"),
+    ],
+)
+def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
+    """3.5, RFC 9112 3.2: the same lines were valid with another number of Host before them."""
+    names = FieldNames(kind)
+    parse_request(b"GET / HTTP/1.1\r\n" + valid, names, Bounds())
+    with pytest.raises(MessageRefused, match="Host field"):
+        parse_request(b"GET / HTTP/1.1\r\n" + other, names, Bounds())

@@ -55,7 +55,8 @@ _OWS: Final = b" \t"
 _TAB: Final = 0x09
 _SPACE: Final = 0x20
 _COMMA: Final = 0x2C
-_AROUND: Final = len(b"  HTTP/1.1\r\nHost: ")
+_P: Final = 0x50
+_AROUND: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
 """Bytes of a head beside its method, target, host and other lines."""
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
 _CONTROL = {b"connection": CONNECTION, b"upgrade": UPGRADE, b"expect": EXPECT}
@@ -136,20 +137,26 @@ class FieldNames:
         return kind
 
     def section(self, fields: bytes, most: int) -> "RequestHead | None":
-        """Return the cached result for these field lines, or None. They are fewer than `most`.
+        """Return the cached result for these field lines, or None. A head may have `most`.
 
-        They exclude Host and the lines before it. Clients repeat their other lines in each request.
+        Clients repeat their lines in each request. If Host is not among them, the result has an
+        empty `authority`.
         """
         known = self._sections.get(fields)
         return known[0] if known is not None and known[1] < most else None
 
-    def remember(self, fields: bytes, head: "RequestHead") -> None:
-        """Cache the result for these field lines, if they are likely to be repeated."""
+    def remember(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
+        """Cache the result for these field lines, if they are likely to be repeated.
+
+        They are all of the head, `with_host`, or else those behind Host, which is the first.
+        """
         if len(fields) <= _MAX_SECTION and not head.length and not head.expect:
             if len(self._sections) >= _MAX_SECTIONS:
                 self._sections.clear()
-            repeated = head.again(b"", b"", b"", head.lines[1:])
-            self._sections[fields] = repeated, fields.count(b"\r\n")
+            authority = head.authority if with_host else b""
+            lines = head.lines[0 if with_host else 1 :]
+            others = fields.count(b"\r\n") + int(bool(fields)) - int(with_host)
+            self._sections[fields] = head.again(b"", b"", authority, lines), others
 
     def answer(self, head: bytes, bounds: Bounds) -> "ResponseHead | None":
         """Return the cached result for this response head, or None.
@@ -337,30 +344,29 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     Raises:
         MessageRefused: 400, 414, 417, 431 or 505. The connection cannot be used any more.
     """
-    fields = None
-    end = head.find(b"\r\n")
+    first, _, fields = head.partition(b"\r\n")
+    return parse_parts(first, fields, names, bounds)
+
+
+def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
+    """Parse a request line and the field lines behind it, as `parse_request` does."""
+    section, named = None, None
     # A length changes with each body, as POST, PUT and PATCH have one, so only fields of other
-    # requests come again; those behind Host, with which nearly all clients begin, whichever host is
-    # asked.
-    if end > 0 and head[end : end + 8] == b"\r\nHost: " and head[:1] != b"P":
-        host_end = head.find(b"\r\n", end + 8)
-        if host_end < 0:
-            host_end = len(head)
-        fields = head[host_end:]
-        method, _, rest = head[:end].partition(b" ")
-        if rest.endswith(b" HTTP/1.1"):
-            target = rest[: len(rest) - 9]
-            repeated = parse_repeated(
-                method, target, head[end + 8 : host_end], fields, names, bounds
-            )
-            if repeated is not None:
-                return repeated
-    lines = head.split(b"\r\n")
-    _check_line(lines[0])
-    method, target, minor = request_line(lines[0], bounds)
-    del lines[0]
-    if len(lines) > bounds.fields or len(head) > bounds.field_line:
-        _check_size(head, lines, bounds)
+    # requests come again.
+    if first.endswith(b" HTTP/1.1") and first[0] != _P:
+        section = fields
+        if fields.startswith(b"Host: "):
+            # Most clients begin with it. Then the rest is the same, whichever host is asked.
+            named, _, section = fields.partition(b"\r\n")
+            named = named[6:]
+        method, _, target = first[: len(first) - 9].partition(b" ")
+        repeated = parse_repeated(method, target, named, section, names, bounds)
+        if repeated is not None:
+            return repeated
+    _check_line(first)
+    method, target, minor = request_line(first, bounds)
+    lines = fields.split(b"\r\n") if fields else []
+    _check_size(len(first) + 2 + len(fields), lines, bounds)
     request = RequestHead()
     request.method = method
     request.target, authority = (
@@ -459,33 +465,41 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     request.lines = kept
     request.marked = marked
     request.noted = noted
-    if fields is not None and minor and authority is None:
-        names.remember(fields, request)
+    if section is not None and authority is None:
+        names.remember(section, request, with_host=named is None)
     return request
 
 
 def parse_repeated(
-    method: bytes, target: bytes, host: bytes, fields: bytes, names: FieldNames, bounds: Bounds
+    method: bytes,
+    target: bytes,
+    host: bytes | None,
+    fields: bytes,
+    names: FieldNames,
+    bounds: Bounds,
 ) -> RequestHead | None:
-    """Return the head of an HTTP/1.1 request whose other fields have been parsed before.
+    """Return the head of an HTTP/1.1 request whose fields have been parsed before.
 
     Return None for a head that needs `parse_request`, such as a malformed one.
 
     Args:
-        host: the value of Host.
-        fields: the other field lines, each after CRLF.
+        host: the value of Host, None if it is among `fields`.
+        fields: the other field lines, with CRLF between them.
     """
     known = names.section(fields, bounds.fields)
     if (
         known is None
         or (method != b"GET" and method not in METHODS)
         or len(target) > bounds.target
-        or len(method) + len(target) + len(host) + len(fields) + _AROUND > bounds.field_line
+        or len(method) + len(target) + len(host or b"") + len(fields) + _AROUND > bounds.field_line
         or not target.startswith(b"/")
         or target.translate(_PLAIN_TARGET) != target
-        or host.translate(_PLAIN_HOST) != host
-        or not host
     ):
+        return None
+    if host is None:
+        host = known.authority
+        return known.again(method, target, host, known.lines[:]) if host else None
+    if known.authority or not host or host.translate(_PLAIN_HOST) != host:
         return None
     return known.again(method, target, host, [b"Host: " + host, *known.lines])
 
@@ -525,8 +539,7 @@ def _parse_response(
     _check_line(lines[0])
     status, phrase, keep_alive = status_line(lines[0])
     del lines[0]
-    if len(lines) > bounds.fields or len(head) > bounds.field_line:
-        _check_size(head, lines, bounds)
+    _check_size(len(head), lines, bounds)
     response = ResponseHead()
     modern = keep_alive
     kept: list[bytes] = []
@@ -617,16 +630,21 @@ def _parse_response(
     return response
 
 
+def is_line(line: bytes) -> bool:
+    """Return whether a line of a head has only such bytes as it may have."""
+    return line.translate(_LINE) == line
+
+
 def _check_line(line: bytes) -> None:
-    if line.translate(_LINE) != line:
+    if not is_line(line):
         raise MessageRefused(400, "a line holds a control character or does not end with CRLF")
 
 
-def _check_size(head: bytes, lines: list[bytes], bounds: Bounds) -> None:
+def _check_size(size: int, lines: list[bytes], bounds: Bounds) -> None:
     if len(lines) > bounds.fields:
         raise MessageRefused(431, f"more than {bounds.fields} fields")
-    if len(head) > bounds.field_line:
-        if len(head) > bounds.head:
+    if size > bounds.field_line:
+        if size > bounds.head:
             raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
         if max(map(len, lines), default=0) > bounds.field_line:
             raise MessageRefused(431, f"a field line is longer than {bounds.field_line} bytes")

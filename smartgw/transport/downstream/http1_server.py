@@ -17,7 +17,7 @@ from smartgw.transport.exchange import (
     UpstreamStream,
     no_request,
 )
-from smartgw.transport.headers import LINK, add_hsts, noted, switch_head, without_mark
+from smartgw.transport.headers import LINK, add_hsts, parse_forward, switch_head
 from smartgw.transport.sockets import has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
 from smartgw.transport.tls import TlsLayer
@@ -250,9 +250,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     names = handler.trusted_request_names
                 request = parse_request(head, names, bounds)
             else:
-                head, notes = without_mark(head)
-                request = parse_request(head, handler.trusted_request_names, bounds)
-                request.noted = noted(request, notes)
+                request = parse_forward(head, handler.trusted_request_names, bounds)
         except MessageRefused as refused:
             rest = data[begin:]
             if rest.startswith(_HTTP2):
