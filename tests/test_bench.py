@@ -218,7 +218,7 @@ def test_names_choose_cases_and_proxies() -> None:
     """12.7: `./run bench [names]`."""
     names = [proxy.name for proxy in PROXIES]
     assert chosen(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
-    assert chosen(["nginx*", "caddy"], names) == ("nginx", "nginx_tuned", "nginx_log", "caddy")
+    assert chosen(["haproxy*", "caddy"], names) == ("haproxy", "haproxy_tuned", "caddy")
     assert arguments(["get-1k-c1", "nginx*", "--quick"]).quick
 
 
@@ -294,10 +294,13 @@ def test_forwards_are_compared_with_a_local_request() -> None:
         Row("get-1k-c1", "smartgw", cpu_us=20.0, p50_us=100.0, rps=8_000.0),
         Row("get-1k-c1", "smartgw_forward", cpu_us=47.0, p50_us=160.0, rps=4_000.0),
         Row("get-1k-c1", "smartgw_dead-owner", cpu_us=50.0, p50_us=165.0, rps=3_600.0),
+        Row("get-1k-c1", "nginx", cpu_us=10.0, p50_us=50.0, rps=9_000.0),
+        Row("get-1k-c1", "nginx_forward", cpu_us=22.0, p50_us=90.0, rps=5_000.0),
     ]
-    _, _, healthy, dead = report.forwards(rows).splitlines()
+    _, _, healthy, dead, others = report.forwards(rows).splitlines()
     assert healthy == "| get-1k-c1: forward | 47.0 | 2.35 | 60.0 | 1.00 |"
     assert dead == "| get-1k-c1: dead-owner | 50.0 | 2.50 | 65.0 | 0.90 |"
+    assert others == "| get-1k-c1: nginx_forward | 22.0 | 2.20 | 40.0 | 1.00 |"
     assert report.forwards(rows[:1]) == ""
 
 

@@ -27,6 +27,8 @@ _WARM_ROUNDS = 5
 _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
 _SLICE, _BETWEEN_SLICES = 0.05, 0.004
+_UNTIL_LOGGED = 1.2 * FLUSH_INTERVAL
+"""Between the turns of one gateway. Else one pays for the log of another: a fifth of a request."""
 _REST = 1.0
 
 
@@ -137,9 +139,11 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
     changes. The pauses spoil rates and latencies, so `take` measures those. What a proxy uses at
     rest counts for its own slices only, or a figure would rise with the number of turns.
     """
-    duration = math.ceil(seconds * len(turns))
+    proxies = {turn.running for turn in turns}
+    pause = _BETWEEN_SLICES if len(proxies) == len(turns) else _UNTIL_LOGGED
+    duration = math.ceil(seconds * len(turns) * (1 + pause / _SLICE))
     spent = dict.fromkeys(turns, 0.0)
-    resting = _cores_at_rest({turn.running for turn in turns})
+    resting = _cores_at_rest(proxies)
     last: dict[Running, tuple[Turn, float]] = {}
 
     def hand_over(turn: Turn) -> None:
@@ -159,7 +163,7 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
                     loads[turn] = stack.enter_context(started)
                 loads[turn].work_for(_SLICE)
                 spent[turn] += resting[turn.running] * _SLICE
-                time.sleep(_BETWEEN_SLICES)
+                time.sleep(pause)
         time.sleep(FLUSH_INTERVAL)
         for turn in turns:
             hand_over(turn)

@@ -1,26 +1,22 @@
 """Our gateway in the benchmark: one, or two that forward to each other (contract 4.5, 5).
 
-Owns how they are configured, with all their defaults, the rules of their apps, and, as a program
-of its own, that two run and end as one process tree: `python -m tests.bench.ours CONFIG...`.
+Owns how they are configured, with all their defaults, and the rules of their apps.
 """
 
 import json
-import os
-import signal
-import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from smartgw.cli.endpoint import ApiEndpoint, ask, done
-from smartgw.processes.parent import die_with
 from smartgw.scratch import write_private
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.formula import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
 from tests.bench.site import Launch, Site
+from tests.bench.together import together
 from tests.gateway import toml, wait_until
 
 Sections = Mapping[str, Mapping[str, object]]
@@ -56,7 +52,7 @@ def smartgw(site: Site, *, log: bool = True, compiled: bool = True, workers: int
     sections: Sections = {} if log else {"log": {"access": "off"}}
     sections = {**sections, "processes": {"workers": workers}}
     return Launch(
-        [sys.executable, "-m", "smartgw", "serve", "--config", str(_config(site, sections))],
+        _serve(_config(site, sections)),
         {} if compiled else {"SMARTGW_NATIVE": "off"},
     )
 
@@ -73,8 +69,7 @@ def with_plugins(site: Site) -> Launch:
 
 def with_settings(site: Site, sections: Sections) -> Launch:
     """One gateway with these settings beside the usual ones."""
-    config = _config(site, sections)
-    return Launch([sys.executable, "-m", "smartgw", "serve", "--config", str(config)])
+    return Launch(_serve(_config(site, sections)))
 
 
 def put_rules(site: Site) -> None:
@@ -142,7 +137,7 @@ def forwarding(
         _config(first, known(entry)),
         _config(second, {**known(site.cluster), "listen": listen}),
     )
-    return Launch([sys.executable, "-m", "tests.bench.ours", *map(str, configs)])
+    return together(*map(_serve, configs))
 
 
 def clusters_of(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...]:
@@ -154,6 +149,10 @@ def clusters_of(serving: str, count: int, *, dead_owner: bool) -> tuple[str, ...
         if (found != serving) == dead_owner:
             return tuple(sorted(others, key=lambda one: one == found))
     raise ValueError(f"{serving} stands before or behind all others")
+
+
+def _serve(config: Path) -> list[str]:
+    return [sys.executable, "-m", "smartgw", "serve", "--config", str(config)]
 
 
 def _config(site: Site, more: Sections) -> Path:
@@ -196,26 +195,3 @@ def _config(site: Site, more: Sections) -> Path:
     config = site.folder / "smartgw.toml"
     write_private(config, "".join(tables))
     return config
-
-
-def main(configs: Sequence[str]) -> int:
-    """Run a gateway for each configuration until one of them ends, or a signal comes."""
-    parent = os.getpid()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    children = [
-        subprocess.Popen(
-            [sys.executable, "-m", "smartgw", "serve", "--config", config],
-            preexec_fn=lambda: die_with(parent),
-        )
-        for config in configs
-    ]
-    try:
-        os.wait()
-    finally:
-        for child in children:
-            child.kill()
-    return 1
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -10,13 +10,14 @@ import os
 import pwd
 import shutil
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.bench.cases import DIRECT, ECHO_HOSTNAME, FORWARDED, MOST_CLUSTERS, TUNNEL
 from tests.bench.envoy import bootstrap
 from tests.bench.ours import earlier, forwarding, smartgw, with_plugins
-from tests.bench.site import Launch, Site
+from tests.bench.site import Launch, Site, write_certificate
+from tests.bench.together import together
 from tests.servers import find_binary
 
 CONNECTIONS = 16_384
@@ -88,8 +89,11 @@ proxy_buffer_size 16k; proxy_buffers 8 32k; proxy_busy_buffers_size 64k;
 """
 
 
-def nginx(site: Site, *, tuned: bool = False, log: bool = False) -> Launch:
-    """nginx; `tuned` has buffers as large as the bodies. `log`: has a log."""
+def nginx(site: Site, *, tuned: bool = False, log: bool = False, scheme: str = "http") -> Launch:
+    """nginx; `tuned` has buffers as large as the bodies. `log`: has a log.
+
+    `scheme` is that of its upstream.
+    """
     secure = f"listen 127.0.0.1:{site.tls_port} ssl http2 backlog=4096;" if site.tls_port else ""
     # wrk would resume its sessions, which new clients cannot. TLS 1.3 is not in nginx's defaults.
     full = "ssl_session_tickets off; ssl_protocols TLSv1.2 TLSv1.3;"
@@ -110,7 +114,7 @@ server {{ listen 127.0.0.1:{site.port} backlog=4096 default_server; return 404; 
 server {{
   listen 127.0.0.1:{site.port}; {secure + keys if secure else ""}
   {names}
-  location / {{ proxy_pass http://app; }}
+  location / {{ proxy_pass {scheme}://app; proxy_ssl_protocols TLSv1.3; }}
 }}
 server {{
   listen 127.0.0.1:{site.port};
@@ -123,6 +127,20 @@ server {{
 }}
 """
     return Launch(nginx_command(site.folder, http))
+
+
+def nginx_forwarding(site: Site, *, tls: bool = False) -> Launch:
+    """Two of nginx in a row. It shows what the machine charges any proxy for a forward."""
+    folder = site.folder / "serving"
+    folder.mkdir()
+    port, tls_port, _ = site.spare_ports
+    second = replace(site, folder=folder, port=port)
+    if tls:
+        second = replace(second, tls_port=tls_port, certificate=write_certificate(folder))
+    first = replace(site, upstream_port=tls_port if tls else port)
+    both = nginx(first, scheme="https" if tls else "http"), nginx(second)
+    # Without a master, no worker outlives the process that was started.
+    return together(*([*one.command, "-g", "master_process off;"] for one in both))
 
 
 def haproxy(site: Site, *, tuned: bool = False) -> Launch:
@@ -266,6 +284,14 @@ PROXIES = (
         "nginx_log",
         "with its access log",
         lambda site: nginx(site, log=True),
+        quick=False,
+        cases=(DIRECT,),
+    ),
+    Proxy("nginx_forward", "two in a row", nginx_forwarding, quick=False, cases=(DIRECT,)),
+    Proxy(
+        "nginx_forward-tls",
+        "the same with TLS between them",
+        lambda site: nginx_forwarding(site, tls=True),
         quick=False,
         cases=(DIRECT,),
     ),

@@ -23,7 +23,7 @@ from tests.bench.cases import (
 from tests.bench.stats import Row
 
 OTHERS = {"nginx": "nginx", "haproxy": "HAProxy", "envoy": "Envoy", "caddy": "Caddy"}
-_FORWARDING = ("smartgw_forward", "smartgw_dead-owner")
+_FORWARDING = ("smartgw_forward", "smartgw_dead-owner", "nginx_forward")
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 WHAT = {
     **{case.name: case.what for case in CASES},
@@ -115,20 +115,20 @@ def forwards(rows: Sequence[Row]) -> str:
     """What forwards cost beside a local request, one line a case and variant; empty without any.
 
     CPU is that of both gateways; both run on one core here, so the rate of forwards is of half a
-    core each.
+    core each. Two of nginx are compared with one.
     """
     lines = []
     for row in rows:
         if not row.proxy.startswith(_FORWARDING):
             continue
-        local = _row(rows, row.case, "smartgw")
-        healthy = _row(rows, row.case, "smartgw_forward")
+        local = _row(rows, row.case, family(row))
+        healthy = _row(rows, row.case, f"{family(row)}_forward")
         hop = None
         if local is not None and local.p50_us is not None and row.p50_us is not None:
             hop = row.p50_us - local.p50_us
         lines.append(
             [
-                f"{row.case}: {row.proxy.partition('_')[2]}",
+                f"{row.case}: {row.proxy.removeprefix('smartgw_')}",
                 _number(row.cpu_us),
                 ratio(row.cpu_us, None if local is None else local.cpu_us),
                 _number(hop),

@@ -10,7 +10,6 @@ import os
 import random
 import socket
 import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -20,11 +19,9 @@ from typing import Self
 from smartgw.demo.children import Child, ProcessGuard, end, wait_for
 from smartgw.demo.cluster import Ports
 from smartgw.scratch import write_private
-from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH
 from tests.bench.cases import (
-    BASE_DOMAIN,
     CALLED,
     ECHO_APP,
     HOSTNAME,
@@ -39,7 +36,7 @@ from tests.bench.cases import (
 from tests.bench.load import OWN_OPENSSL, ROOT
 from tests.bench.proxies import Missing, Proxy, nginx_command, wheel_program
 from tests.bench.signer import Announced, CrowdPlan
-from tests.bench.site import Site
+from tests.bench.site import Site, write_certificate
 from tests.gateway import toml
 
 READY_SECONDS = 60.0
@@ -123,11 +120,7 @@ class Rig:
     ) -> None:
         """`tls`: the proxies serve HTTPS, too. `registry`: apps can be registered."""
         self._registry = registry
-        self._certificate = folder / "site.pem" if tls else None
-        if self._certificate is not None:
-            now = time.time()
-            chain, key = new_authority("bench", BASE_DOMAIN, now).sign([HOSTNAME], now)
-            write_private(self._certificate, (chain + key).decode())
+        self._certificate = write_certificate(folder) if tls else None
         self._folder = folder
         self._guard = guard
         self._cores = cores

@@ -1,8 +1,13 @@
 """Where a proxy of the benchmark runs, and how it is started: the values that its parts share."""
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from smartgw.scratch import write_private
+from smartgw_certs.local import new_authority
+from tests.bench.cases import BASE_DOMAIN, HOSTNAME
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,3 +41,11 @@ class Launch:
 
     command: list[str]
     env: Mapping[str, str] = field(default_factory=dict)
+
+
+def write_certificate(folder: Path) -> Path:
+    """Return a new file with a certificate for HOSTNAME, and its key."""
+    now, path = time.time(), folder / "site.pem"
+    chain, key = new_authority("bench", BASE_DOMAIN, now).sign([HOSTNAME], now)
+    write_private(path, (chain + key).decode())
+    return path
