@@ -22,7 +22,9 @@ from smartgw import native
 from smartgw.scratch import ScratchFolder
 
 _TRANSLATE = """
-import json, sys
+import gc, json, sys
+
+gc.disable()  # it finds little, and takes a tenth of the time
 from mypyc.build import mypycify
 
 name, *files = sys.argv[1:]
@@ -43,15 +45,16 @@ _GLUE = re.compile(
 )
 """Functions that run at an import, for callers in Python, or in a coroutine. Not to optimise them
 saves a fifth of the time."""
-_UNIT = 1_000_000
+_UNIT = 600_000
 """Bytes of C for one run of the compiler. Its start takes time, and more bytes take memory."""
 _IDLE_PASSES = (
     *("cprop-registers", "dse", "forward-propagate", "if-conversion", "if-conversion2"),
     *("ipa-modref", "ipa-pure-const", "ipa-reference", "move-loop-invariants", "tree-bit-ccp"),
     *("tree-dse", "tree-loop-optimize", "tree-pta", "tree-reassoc", "tree-sink", "tree-slsr"),
-    *("thread-jumps", "tree-ccp", "tree-copy-prop", "tree-dominator-opts"),
+    *("shrink-wrap", "ssa-backprop", "ssa-phiopt", "tree-ccp", "tree-copy-prop", "tree-fre"),
 )
-"""These take a fifth of gcc's time, and find almost nothing in code that only calls CPython."""
+"""These take a sixth of gcc's time, and find almost nothing in code that only calls CPython.
+`thread-jumps` is not among them: without it a request takes a hundredth more."""
 
 _MYPY = """\
 [mypy]
@@ -100,7 +103,7 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         work = scratch.path
         _run([sys.executable, "-c", _TRANSLATE, native.LIBRARY, *_copy_source(work)], work)
         options, sources, stubs = json.loads((work / "made.json").read_text())
-        cc = [*_cc(), *_python_options(), *options, *_OPTIONS, *_skipped_passes()]
+        cc = [*_cc(), *_python_options(), *options, "-pipe", *_OPTIONS, *_skipped_passes()]
         # Each unit begins with this header, which took a quarter of gcc's time.
         header = f"build/__native_{native.LIBRARY}.h"
         internal = f"build/__native_internal_{native.LIBRARY}.h"
