@@ -21,6 +21,8 @@ _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 # times its size of data.
 _MOST_SILENT: Final = 16
 _SLICE: Final = 1_024
+_UNSEARCHED: Final = 2_048
+"""Smaller reads have room for few such records. To search 1.4 KB took 4,000 instructions."""
 _FIRST_PARTS: Final = 32
 """So many times a connection's large reads are decrypted a record's size at a time. By then a flood
 has ended it, and the rest of the read has cost nothing."""
@@ -278,6 +280,6 @@ class TlsLayer(asyncio.Protocol):
 
 def at_once(data: bytes) -> int:
     """Return how many bytes OpenSSL may process before their result is checked."""
-    if len(data) <= _SLICE or data.count(_SHORT_RECORD) <= _MOST_SILENT:
+    if len(data) <= _UNSEARCHED or data.count(_SHORT_RECORD) <= _MOST_SILENT:
         return 2 * _RECORD
     return _SLICE
