@@ -3,6 +3,7 @@
 import hashlib
 from typing import TYPE_CHECKING, Final
 
+from smartgw.admission.limit_fields import LimitFields, LimitPolicy
 from smartgw.admission.span import Span
 from smartgw.errors import Reason, counted
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
@@ -57,13 +58,7 @@ class LimitPlugin(Plugin):
         assert isinstance(result, int)
         most, seconds = self._charge.requests, self._seconds
         exchange.wait = result
-        exchange.limits = [
-            b"X-RateLimit-Limit: %d" % most,
-            b"X-RateLimit-Remaining: 0",
-            b"X-RateLimit-Reset: %d" % result,
-            b'RateLimit-Policy: "route";q=%d;w=%d' % (most, seconds),
-            b'RateLimit: "route";r=0;t=%d' % result,
-        ]
+        exchange.limits = LimitFields(LimitPolicy("route", most, seconds), most, result)
         detail = (
             f"the limit here is {counted(most, 'request')} in {seconds} s; the next one fits in "
             f"{result} s"

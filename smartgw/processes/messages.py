@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import fields
 from typing import Any, TypeVar
 
+from smartgw.callers.terms import AppTerms, IssuerRule, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.problems.counts import HostCounts, TrafficCounts
 from smartgw.routing.policy import AppPolicy, Sticky
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate, PlatformUpdate
@@ -28,12 +29,13 @@ T = TypeVar("T")
 
 
 def _parts(value: Any) -> tuple[type, tuple[object, ...]]:
-    return type(value), tuple(getattr(value, field.name) for field in fields(value))
+    return type(value), tuple(getattr(value, field.name) for field in fields(value) if field.init)
 
 
 # Objects of compiled classes can only be pickled with this.
 _COMPILED = (
     *(AppPolicy, Sticky, HostCounts, TrafficCounts, Histogram),
+    *(AppTerms, IssuerRule, LlmTerms, TokenWeights, UnitBudgets),
     *(host_messages.Description, host_messages.Message),
 )
 for _compiled in _COMPILED:

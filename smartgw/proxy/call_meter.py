@@ -302,7 +302,8 @@ class CallMeter:
         if wait == BROKEN:
             self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
             return False
-        exchange.limits = call.charged.fields(exchange.limits, results)
+        if exchange.limits is not None:
+            exchange.limits.budgets, exchange.limits.results = call.charged.policies, results
         if not wait:
             call.taken = self._meter.now
             return True

@@ -129,7 +129,7 @@ class Proxy(ExchangeHandler):
 
         Charge the rate limit first, if that has not happened (6.2).
         """
-        if not exchange.limits and reason is not Reason.FORWARD_REFUSED:
+        if exchange.limits is None and reason is not Reason.FORWARD_REFUSED:
             if reason in UNLIMITED:
                 self.limits.note(exchange)
             else:
@@ -151,7 +151,9 @@ class Proxy(ExchangeHandler):
         self.refuse(exchange, reason, detail)
 
     def shed(self, client: str) -> tuple[int, list[bytes], bytes]:
-        return shed(self.limits.of_stranger(client))
+        lines: list[bytes] = []
+        self.limits.of_stranger(client).add_to(lines)
+        return shed(lines)
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
         exchange.received += len(payload)
@@ -306,7 +308,8 @@ class Proxy(ExchangeHandler):
         assert vhost is not None
         if exchange.forward is None:
             # A forwarded answer carries the serving cluster's numbers (6.2).
-            lines += exchange.limits
+            if exchange.limits is not None:
+                exchange.limits.add_to(lines)
             if exchange.asked is not None and exchange.asked.policy.sticky is not None:
                 self.router.remember(exchange, head.status, lines)
         if exchange.mark is None:
@@ -477,7 +480,7 @@ class Proxy(ExchangeHandler):
         self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, close: bool
     ) -> None:
         # Before it was charged there is only what this process knows.
-        lines += exchange.limits or self.limits.fields(exchange)
+        (exchange.limits or self.limits.fields(exchange)).add_to(lines)
         lines.append(self._date.line())
         lines.append(b"X-Request-Id: " + exchange.request_id)
         payload = b"" if exchange.request.method == b"HEAD" else body

@@ -11,6 +11,7 @@ from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.admission.callers import caller_of
+from smartgw.admission.limit_fields import LimitFields, LimitPolicy
 from smartgw.admission.meter import Meter
 from smartgw.admission.shared_counters import BROKEN, Check, SharedCounters
 from smartgw.admission.span import SECOND, Span
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 # Only to be spared work, so each is emptied when it is full.
 _MOST_CALLERS: Final = 16_384
 _MOST_REFUSED: Final = 16_384
-_MOST_LINES: Final = 1_024
+_MOST_POLICIES: Final = 1_024
 _TIDY_SECONDS: Final = 1.0
 _ns: Final = time.monotonic_ns
 
@@ -44,11 +45,10 @@ hostname that is not known yet must not look like an unknown one (11.2)."""
 class Kind:
     """A kind of window: its name in fields and metrics, and its description for people."""
 
-    __slots__ = ("field", "name", "of_what")
+    __slots__ = ("name", "of_what")
 
     def __init__(self, name: str, of_what: str) -> None:
         self.name = name
-        self.field = name.encode()
         self.of_what = of_what
 
 
@@ -92,8 +92,7 @@ class Limits:
         self._table = Table(self._span, rates.callers)
         self.meter = Meter(self._table, counters)
         self._callers: dict[str, str] = {}
-        self._known_lines: dict[tuple[str, int], tuple[bytes, bytes]] = {}
-        self._resets = [b"X-RateLimit-Reset: %d" % second for second in range(self._seconds + 1)]
+        self._policies: dict[tuple[str, int], LimitPolicy] = {}
         self._refused: dict[Hashable, tuple[int, int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._unknown = self._own = self._app = self._proofs = 0
@@ -167,13 +166,13 @@ class Limits:
         if self.store is not None:
             self.store.ask((self._check(place, 1),), _nobody, None)
 
-    def fields(self, exchange: Exchange) -> list[bytes]:
+    def fields(self, exchange: Exchange) -> LimitFields:
         """Return the rate limit fields of a request that was not charged, from the local counts
         (6.2).
         """
         return self._known(self._place(exchange.vhost, exchange.client), _ns() // 1000)
 
-    def of_stranger(self, client: str) -> list[bytes]:
+    def of_stranger(self, client: str) -> LimitFields:
         """Return the rate limit fields for a client that has not sent a request."""
         return self._known(self._place(None, client), _ns() // 1000)
 
@@ -194,7 +193,7 @@ class Limits:
             return Reason.RATE_LIMITED
         if caller is not None:
             # It tells the numbers of the windows that it has charged itself.
-            exchange.limits = []
+            exchange.limits = None
         return None
 
     def _refund(self, exchange: Exchange) -> None:
@@ -244,17 +243,17 @@ class Limits:
             reset = window.reset(now, limit, self._span)
             return self._over(exchange, place, window.used, wait, reset)
         used = window.used
-        exchange.limits = self._lines(place, used, window.due - now if used else 0)
+        exchange.limits = self._fields(place, used, window.due - now if used else 0)
         if self.store is None and place.kind is not LATER:
             exchange.charged = now
         return None
 
-    def _known(self, place: CallerWindow, now: int) -> list[bytes]:
+    def _known(self, place: CallerWindow, now: int) -> LimitFields:
         window = self._table.known(place.key)
         if window is None:
-            return self._lines(place, 0, 0)
+            return self._fields(place, 0, 0)
         window.settle(now, self._span)
-        return self._lines(place, window.used, window.reset(now, place.limit, self._span))
+        return self._fields(place, window.used, window.reset(now, place.limit, self._span))
 
     def _over(
         self, exchange: Exchange, place: CallerWindow, used: int, wait: int, reset: int
@@ -268,7 +267,7 @@ class Limits:
         """
         if wait < 0:
             wait = self._span.length
-        exchange.limits = self._lines(place, used, reset)
+        exchange.limits = self._fields(place, used, reset)
         exchange.wait = -(-wait // SECOND)
         exchange.detail = self._told_of(place, exchange.wait)
         if place.kind is OWN and self._has_credentials(exchange):
@@ -361,7 +360,7 @@ class Limits:
             if units:
                 # Counted here too, so that there is something to go by when the store is away.
                 self._table.find(place.key, now).charge(now, units, place.limit, self._span)
-            exchange.limits = self._lines(place, used, reset)
+            exchange.limits = self._fields(place, used, reset)
             exchange.charged = store.now
             if place.kind is LATER:
                 exchange.charged = 0
@@ -395,30 +394,19 @@ class Limits:
             caller = self._callers[client] = caller_of(client)
         return caller
 
-    def _lines(self, place: CallerWindow, used: int, reset: int) -> list[bytes]:
+    def _fields(self, place: CallerWindow, used: int, reset: int) -> LimitFields:
         """Return the rate limit fields. `reset`: microseconds until Remaining rises."""
-        kind, limit = place.kind, place.limit
-        left = limit - used if used < limit else 0
-        known = self._known_lines.get((kind.name, limit))
-        if known is None:
-            if len(self._known_lines) >= _MOST_LINES:
-                self._known_lines.clear()
-            policy = b'RateLimit-Policy: "%b";q=%d;w=%d' % (kind.field, limit, self._seconds)
-            known = self._known_lines[kind.name, limit] = (
-                b"X-RateLimit-Limit: %d" % limit,
-                policy,
-            )
+        key = place.kind.name, place.limit
+        policy = self._policies.get(key)
+        if policy is None:
+            if len(self._policies) >= _MOST_POLICIES:
+                self._policies.clear()
+            policy = self._policies[key] = LimitPolicy(*key, self._seconds)
         seconds = -(-reset // SECOND)
         # The store's word is not taken for more than a window can be.
         if not 0 <= seconds <= self._seconds:
             seconds = self._seconds
-        return [
-            known[0],
-            b"X-RateLimit-Remaining: %d" % left,
-            self._resets[seconds],
-            known[1],
-            b'RateLimit: "%b";r=%d;t=%d' % (kind.field, left, seconds),
-        ]
+        return LimitFields(policy, used, seconds)
 
 
 def _nobody(asked: object, wait: int, results: Sequence[int]) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 from smartgw.admission.budgets import identity_key
 from smartgw.admission.callers import caller_of
+from smartgw.admission.limit_fields import LimitFields
 from smartgw.callers.consumer import Consumer
 from smartgw.calls.call import MeteredCall
 from smartgw.errors import Reason
@@ -440,7 +441,7 @@ class Exchange:
         tunnelled: how often a tunnel has failed the request.
         failure: the first failure, which is reported if no host is left.
         preflight: the field lines that answer a CORS preflight, None for other requests.
-        limits: the rate limit fields of the response (contract 6.2).
+        limits: the rate limit fields of the response (contract 6.2), None before the charge.
         wait: seconds until a refused request would be allowed.
         detail: the detail of an error response.
         trace: the spans of a request that is traced, else None.
@@ -544,7 +545,7 @@ class Exchange:
         self.tried: set[ConnectionPool] | None = None
         self.failure: Reason | None = None
         self.preflight: list[bytes] | None = None
-        self.limits = _NO_LINES
+        self.limits: LimitFields | None = None
         self.wait = 0
         self.charged = 0
         self.detail = ""

@@ -64,6 +64,32 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
     assert all(line.endswith(".so") for line in files.stdout.splitlines())
 
 
+_TO_A_WORKER = """
+from smartgw import native; assert native.install()
+from smartgw.callers.keys import ApiKey
+from smartgw.callers.terms import read_budget, read_terms
+from smartgw.processes.messages import Frames, encode
+from smartgw.routing.policy import AppPolicy
+
+callers = [{"issuer": "staff", "role": "reader"}]
+catalogue = {"models": {"small": [{"id": "one", "app": "shop"}]}}
+sent = {
+    "policy": AppPolicy(terms=read_terms({"callers": callers, "catalogue": catalogue})),
+    "key": ApiKey("key", "digest", (), budget=read_budget({"day": 5})),
+}
+assert Frames().feed(encode(sent)) == [sent]
+"""
+
+
+@needs_compiled
+@needs_compiler
+def test_terms_and_budgets_reach_a_compiled_worker() -> None:
+    """12.6, 14.1: `pickle` alone cannot restore an object of a compiled class that is frozen."""
+    assert _run("-m", "smartgw", "compile").returncode == 0
+    done = _run("-c", _TO_A_WORKER)
+    assert done.returncode == 0, done.stderr
+
+
 @needs_compiled
 @needs_compiler
 @pytest.mark.parametrize(("switch", "compiled"), [("", True), ("off", False)])

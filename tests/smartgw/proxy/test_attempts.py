@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.admission.limit_fields import LimitFields, LimitPolicy
 from smartgw.config.load import Settings
 from smartgw.errors import ANSWERS, Reason
 from smartgw.proxy.proxy import Proxy
@@ -80,7 +81,7 @@ class Entry:
         request = no_request()
         request.method = b"POST"
         exchange = Exchange(client, request, asyncio.get_running_loop().time() - ago, 30.0)
-        exchange.limits = [b"X-RateLimit-Limit: 1"]
+        exchange.limits = LimitFields(LimitPolicy("app", 1, 60), 0, 0)
         exchange.vhost = VirtualHost(next(self.apps), ())
         exchange.request_done = True
         self.path.router.route(exchange)

@@ -1,0 +1,89 @@
+"""The fields that tell a caller what is left of its rate limit and budgets (contract 6.2, 14.19).
+
+They are written with the response, for a forward has those of the serving cluster instead. That
+spares it 3,000 instructions.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from smartgw.admission.span import SECOND
+
+_SECONDS: Final = [b"%d" % seconds for seconds in range(61)]
+
+
+class LimitPolicy:
+    """What the fields of one window or budget have in common in all responses.
+
+    Attributes:
+        limit: its capacity.
+        described: its member of RateLimit-Policy.
+        named: how its member of RateLimit begins.
+        limit_line: its field that ends in `-Limit`. Empty if it has no fields of its own.
+        remaining, reset: how the other two of these begin.
+    """
+
+    __slots__ = ("described", "limit", "limit_line", "named", "remaining", "reset")
+
+    def __init__(self, name: str, limit: int, seconds: int, prefix: bytes = b"X-RateLimit") -> None:
+        """`seconds`: the length of its window. `prefix`: that of its own fields, or empty."""
+        self.limit = limit
+        self.described = b'"%b";q=%d;w=%d' % (name.encode(), limit, seconds)
+        self.named = b'"%b";r=' % name.encode()
+        self.limit_line = b"%b-Limit: %d" % (prefix, limit) if prefix else b""
+        self.remaining = prefix + b"-Remaining: "
+        self.reset = prefix + b"-Reset: "
+
+    def left(self, used: int) -> bytes:
+        """Return the units that remain, as digits."""
+        return b"%d" % (self.limit - used) if used < self.limit else b"0"
+
+
+_NO_BUDGETS: Final[list[LimitPolicy]] = []
+
+
+class LimitFields:
+    """The numbers for one response.
+
+    Attributes:
+        budgets: those that the request was charged to as well.
+        results: for each of them, the used units and the microseconds until they change.
+    """
+
+    __slots__ = ("_seconds", "_used", "_window", "budgets", "results")
+
+    def __init__(self, window: LimitPolicy, used: int, seconds: int) -> None:
+        """`seconds`: until fewer units of the window are used."""
+        self._window = window
+        self._used = used
+        self._seconds = seconds
+        self.budgets = _NO_BUDGETS
+        self.results: Sequence[int] = ()
+
+    def add_to(self, lines: list[bytes]) -> None:
+        """Append the field lines."""
+        window = self._window
+        left, reset = window.left(self._used), _digits(self._seconds)
+        _add_own(lines, window, left, reset)
+        place = len(lines)
+        policies = b"RateLimit-Policy: " + window.described
+        members = b"RateLimit: %b%b;t=%b" % (window.named, left, reset)
+        lines.append(policies)
+        lines.append(members)
+        for number, budget in enumerate(self.budgets):
+            left = budget.left(self.results[2 * number])
+            reset = _digits(-(-self.results[2 * number + 1] // SECOND))
+            lines[place] = policies = b"%b, %b" % (policies, budget.described)
+            lines[place + 1] = members = b"%b, %b%b;t=%b" % (members, budget.named, left, reset)
+            if budget.limit_line:
+                _add_own(lines, budget, left, reset)
+
+
+def _add_own(lines: list[bytes], policy: LimitPolicy, left: bytes, reset: bytes) -> None:
+    lines.append(policy.limit_line)
+    lines.append(policy.remaining + left)
+    lines.append(policy.reset + reset)
+
+
+def _digits(seconds: int) -> bytes:
+    return _SECONDS[seconds] if 0 <= seconds < len(_SECONDS) else b"%d" % seconds

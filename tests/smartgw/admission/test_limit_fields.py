@@ -1,0 +1,39 @@
+"""limit_fields.py: the fields that tell what is left."""
+
+import pytest
+
+from smartgw.admission.limit_fields import LimitFields, LimitPolicy
+
+
+def lines_of(fields: LimitFields) -> list[bytes]:
+    """Return the lines behind one that a host has sent."""
+    lines = [b"Server: a"]
+    fields.add_to(lines)
+    assert lines[0] == b"Server: a"
+    return lines[1:]
+
+
+@pytest.mark.parametrize(("used", "left"), [(1, b"599"), (600, b"0"), (601, b"0")])
+def test_the_fields_of_a_window(used: int, left: bytes) -> None:
+    """6.2: also if more is used than a lowered limit allows."""
+    assert lines_of(LimitFields(LimitPolicy("app", 600, 120), used, 61)) == [
+        b"X-RateLimit-Limit: 600",
+        b"X-RateLimit-Remaining: " + left,
+        b"X-RateLimit-Reset: 61",
+        b'RateLimit-Policy: "app";q=600;w=120',
+        b'RateLimit: "app";r=%b;t=61' % left,
+    ]
+
+
+def test_budgets_join_the_window() -> None:
+    """14.19: each is a member of the lists, and some have fields of their own."""
+    fields = LimitFields(LimitPolicy("app", 600, 60), 1, 60)
+    fields.budgets = [LimitPolicy("own", 50, 60, b"X-Own"), LimitPolicy("all", 900, 60, b"")]
+    fields.results = (7, 1_000_001, 0, 0)
+    assert lines_of(fields)[3:] == [
+        b'RateLimit-Policy: "app";q=600;w=60, "own";q=50;w=60, "all";q=900;w=60',
+        b'RateLimit: "app";r=599;t=60, "own";r=43;t=2, "all";r=900;t=0',
+        b"X-Own-Limit: 50",
+        b"X-Own-Remaining: 43",
+        b"X-Own-Reset: 2",
+    ]
