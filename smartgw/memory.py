@@ -32,6 +32,7 @@ _FEW, _PAUSE = 32, 0.002
 _MANY, _MANY_SECONDS = 1_000, 2.0
 _GROWTH = 2_000
 _CHECK_SECONDS = 300.0
+_TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
 
 
 def keep_for_traffic() -> None:
@@ -123,10 +124,27 @@ def _let_go_on(things: list[object] | set[str]) -> None:
         asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
 
 
-def give_back() -> None:
-    """Return free memory to the system."""
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
+class Reclaiming:
+    """Returns memory to the system while it is short.
+
+    It also collects garbage. New objects trigger the collector, and a gateway that refuses all
+    connections makes none.
+    """
+
+    __slots__ = ("_collect_at", "_trim_at")
+
+    def __init__(self) -> None:
+        self._collect_at = self._trim_at = 0.0
+
+    def step(self, now: float) -> None:
+        """Do what is due. `now` is monotonic."""
+        if now >= self._collect_at:
+            self._collect_at = now + _COLLECT_SECONDS
+            gc.collect()
+        if now >= self._trim_at:
+            self._trim_at = now + _TRIM_SECONDS
+            with contextlib.suppress(OSError, AttributeError):
+                ctypes.CDLL(None).malloc_trim(0)
 
 
 def resident() -> int:

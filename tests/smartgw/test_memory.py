@@ -21,3 +21,26 @@ print(sys.getallocatedblocks() / before)
 def test_hosts_that_keep_changing_leak_no_memory() -> None:
     """1.8: garbage is excluded with the table at each step, but not for ever."""
     assert float(subprocess.check_output([sys.executable, "-c", PROGRAM])) < 4
+
+
+RECLAIMING = """
+import gc, weakref
+from smartgw.memory import Reclaiming
+
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+gc.disable()
+reclaiming = Reclaiming()
+for now in (100.0, 101.0, 110.0):
+    garbage = weakref.ref(Cycle())
+    reclaiming.step(now)
+    print(garbage() is None)
+"""
+
+
+def test_garbage_is_collected_while_memory_is_short() -> None:
+    """3.11: at once, and then seldom, because a collection holds up all requests."""
+    freed = subprocess.check_output([sys.executable, "-c", RECLAIMING]).split()
+    assert freed == [b"True", b"False", b"True"]

@@ -124,6 +124,14 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
     def has(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self._streams
 
+    def _lose_streams(self) -> None:
+        """End all streams, because the connection ends."""
+        streams, self._streams = self._streams, {}
+        # They refer to this connection. In that cycle its unsent data would wait for the collector.
+        self._blocked.clear()
+        for stream in streams.values():
+            stream.lost()
+
     def _take_events(self) -> None:
         events = cast("list[Any]", self._h2.events())
         streams = self._streams
@@ -233,6 +241,12 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     def has(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self.streams
+
+    def _remove_streams(self) -> list[ResponseT]:
+        """Forget all streams and return them, because the connection ends."""
+        streams, self.streams = self.streams, {}
+        self._blocked.clear()  # a cycle, as at a server
+        return list(streams.values())
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
         """Abort a stream, so that the other side stops its work."""

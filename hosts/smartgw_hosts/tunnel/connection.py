@@ -119,9 +119,7 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
         if not self._closing:
             self._closing = True
             self.transport.close()
-            streams, self._streams = self._streams, {}
-            for stream in streams.values():
-                stream.lost()
+            self._lose_streams()
 
     def count_flood(self) -> None:
         """Do nothing: the connection ends, and the host opens another."""

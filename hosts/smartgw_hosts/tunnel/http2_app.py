@@ -126,8 +126,7 @@ class AppSession(Http2ClientSession["AppStream"]):
         if not self._closing:
             self._closing = True
             self.transport.close()
-            streams, self.streams = self.streams, {}
-            for stream in streams.values():
+            for stream in self._remove_streams():
                 stream.closed(CANCEL)
             if not self.settled.done():
                 self.settled.set_exception(ConnectionResetError("the app speaks no HTTP/2"))

@@ -230,9 +230,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.deadline = self.listening.loop.time() + self.listening.deadlines.linger
             self.transport.close()
             # Nothing can be said to these, though the last bytes may take until that deadline.
-            streams, self._streams = self._streams, {}
-            for stream in streams.values():
-                stream.lost()
+            self._lose_streams()
 
     def count_flood(self) -> None:
         self.handler.counters.floods += 1

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
 # Batches take descriptors, and cannot stop exactly at the limit.
 _ROOM_FOR_BATCHES = 32 * BATCH
-_GIVE_BACK_INTERVAL = 0.5
 # What a cluster that left the list has under way may end within such a time.
 _LINK_GRACE = 0.5
 _MAX_UNREAD = 1 << 30
@@ -86,7 +85,7 @@ class Listener(Timing):
         self.unread = BodyRoom(_MAX_UNREAD)
         """The bytes of responses that wait for clients of HTTP/2, by address."""
         self._timer: asyncio.TimerHandle | None = None
-        self._give_back_at = 0.0
+        self._reclaiming = memory.Reclaiming()
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Connections whose PROXY header or TLS handshake has not come to its end yet."""
         self.link_prefaces: set[asyncio.Transport | BufferedWriter] = set()
@@ -275,11 +274,10 @@ class Listener(Timing):
         # Handshakes take turns, so more of them would only lengthen each iteration.
         if has_room and len(self.prefaces) + len(self.link_prefaces) < BATCH:
             self._acceptor.keep_up()
-        before, now = pressure.high, self.loop.time()
+        before = pressure.high
         high = pressure.look(memory.resident())
-        if high and now >= self._give_back_at:
-            self._give_back_at = now + _GIVE_BACK_INTERVAL
-            memory.give_back()
+        if high:
+            self._reclaiming.step(self.loop.time())
         self.handler.shedding = pressure.higher
         if high != before:
             _log.warning(

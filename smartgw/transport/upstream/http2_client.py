@@ -206,8 +206,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self.transport.close()
 
     def _lose_streams(self, reason: Reason, detail: str) -> None:
-        streams, self.streams = self.streams, {}
-        for stream in streams.values():
+        for stream in self._remove_streams():
             stream.lost(reason, detail)
 
     def expire(self, now: float) -> None:

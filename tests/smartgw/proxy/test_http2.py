@@ -495,6 +495,18 @@ def small(cluster: Cluster) -> Iterator[Gateway]:
     made.stop()
 
 
+def hoard(client: Http2Client, taken: int) -> bool:
+    """Ask for 120 responses, and read `taken` bytes of each. Return whether that has survived."""
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
+    client.h2.increment_flow_control_window(1 << 30)
+    with contextlib.suppress(OSError):
+        for _ in range(120):
+            stream = client.streams[client.request()]
+            while not (stream.status and len(stream.body) == taken) and client.receive():
+                pass
+    return not client.connection.ended
+
+
 @pytest.mark.parametrize("taken", [0, 249_999])
 def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, taken: int) -> None:
     """3.12: else a few KiB of requests would take 30 MiB on each connection, also of a client that
@@ -503,23 +515,26 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
     host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
     floods = counted(small, "smartgw_floods_total")
 
-    def hoard() -> bool:
-        """Ask for 30 MiB on a new connection. Return whether that has survived."""
-        client = clients.enter_context(Http2Client(small, host.hostname, reads=False))
-        client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
-        client.h2.increment_flow_control_window(1 << 30)
-        with contextlib.suppress(OSError):
-            for _ in range(120):
-                stream = client.streams[client.request()]
-                while not (stream.status and len(stream.body) == taken) and client.receive():
-                    pass
-        return not client.connection.ended
+    def another() -> Http2Client:
+        return clients.enter_context(Http2Client(small, host.hostname, reads=False))
 
     with contextlib.ExitStack() as clients:
-        assert hoard()
-        assert not all(hoard() for _ in range(7))
+        assert hoard(another(), taken)
+        assert not all(hoard(another(), taken) for _ in range(7))
     assert counted(small, "smartgw_floods_total") == floods + 1
     wait_until(lambda: not counted(small, "smartgw_connections"))
+
+
+def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: 19 MiB of each connection waited for the garbage collector, which may not come."""
+    host = make_host(each(lambda connection, _: connection.reply(bytes(1_000_000))))
+    sizes = []
+    for _ in range(4):
+        with Http2Client(gateway, host.hostname, reads=False) as client:
+            assert hoard(client, 0)
+        wait_until(lambda: not counted(gateway, "smartgw_connections"))
+        sizes.append(gateway.rss())
+    assert sizes[-1] - sizes[0] < 35 << 20
 
 
 def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
