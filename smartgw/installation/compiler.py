@@ -1,6 +1,7 @@
 """Compiles the modules that `native.py` lists, for `smartgw compile` and for wheels.
 
-The same source and tools give the same bytes, in whichever folder they lie.
+The same source and tools give the same bytes, in whichever folder they lie. CC, CPPFLAGS, CFLAGS
+and LDFLAGS apply as in make.
 """
 
 import json
@@ -113,10 +114,10 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         units = _write_units(work, sources)
         jobs = [[*cc, "-c", f"{unit}.c"] for unit in units]
         for library, source in _write_stubs(work, stubs).items():
-            jobs.append([*cc, "-shared", source, "-o", str(out.absolute() / library)])
+            jobs.append([*cc, source, *_link_options(out / library)])
         _run_all(jobs, work, show)
         objects = [f"{unit}.o" for unit in units]
-        _run([*_cc(), "-shared", *objects, "-o", str(out.absolute() / native.CODE_FILE)], work)
+        _run([*_cc(), *_given("CFLAGS"), *objects, *_link_options(out / native.CODE_FILE)], work)
 
 
 def _write_units(work: Path, sources: Iterable[str]) -> list[str]:
@@ -166,13 +167,23 @@ def _run(command: list[str], work: Path) -> None:
 
 def _python_options() -> list[str]:
     """Return what the compiler needs for an extension of this Python."""
-    options = [*sysconfig.get_config_vars("CFLAGS", "CCSHARED"), os.environ.get("CFLAGS", "")]
+    options = shlex.split(" ".join(sysconfig.get_config_vars("CFLAGS", "CCSHARED")))
     headers = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
-    return [*shlex.split(" ".join(options)), *headers]
+    return [*options, *_given("CPPFLAGS"), *_given("CFLAGS"), *headers]
+
+
+def _link_options(library: Path) -> list[str]:
+    # Python's own options would have the library search the folders of this machine.
+    return ["-shared", *_given("LDFLAGS"), "-o", str(library.absolute())]
+
+
+def _given(variable: str) -> list[str]:
+    """Return the words of an environment variable."""
+    return shlex.split(os.environ.get(variable, ""))
 
 
 def _cc() -> list[str]:
-    return shlex.split(os.environ.get("CC", "")) or sysconfig.get_config_var("CC").split()[:1]
+    return _given("CC") or sysconfig.get_config_var("CC").split()[:1]
 
 
 def _skipped_passes() -> list[str]:
