@@ -148,7 +148,8 @@ def sources() -> dict[str, Path]:
 def stub_file(module: str) -> str:
     """Return the name of the library that imports a module from `CODE_FILE`.
 
-    A package shares one. Python finds a stub by the last name of its module, which others have too.
+    The modules of a package share one. One for all would not do: Python calls `PyInit_pool` for any
+    module named `pool`, and several packages have one.
     """
     return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
 

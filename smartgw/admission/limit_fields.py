@@ -1,7 +1,7 @@
 """The fields that tell a caller what is left of its rate limit and budgets (contract 6.2, 14.19).
 
-They are written with the response, for a forward has those of the serving cluster instead. That
-spares it 3,000 instructions.
+They are written only with the response. A forward passes on those of the serving cluster instead,
+and so saves 3,000 instructions.
 """
 
 from collections.abc import Sequence
@@ -65,6 +65,7 @@ class LimitFields:
         window = self._window
         left, reset = window.left(self._used), _digits(self._seconds)
         _add_own(lines, window, left, reset)
+        # Budgets extend these two lines, and add their own behind them.
         place = len(lines)
         policies = b"RateLimit-Policy: " + window.described
         members = b"RateLimit: %b%b;t=%b" % (window.named, left, reset)

@@ -35,10 +35,10 @@ options = [*library.extra_compile_args, *(f"-I{folder}" for folder in library.in
 with open("made.json", "w") as made:
     json.dump([options, library.sources, {stub.name: stub.sources[0] for stub in stubs}], made)
 """
-"""Writes a C file for each module, and a stub that imports it. With -O1 the code is as fast as with
--O2, and made in three quarters of the time. With -Og a request cost 4 % more."""
+"""Writes a C file for each module, and a stub that imports it. `made.json` lists them. With -O1 the
+code is as fast as with -O2, and made in three quarters of the time. -Og costs a request 4 %."""
 _OPTIONS = ("-fvisibility=hidden", "-fno-plt", "-w")
-"""They spare the calls between modules the dynamic linker's tables."""
+"""With the first two, calls between modules bypass the dynamic linker's tables."""
 _GLUE = re.compile(
     r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
     r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)",

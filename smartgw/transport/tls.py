@@ -22,7 +22,7 @@ _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 _MOST_SILENT: Final = 16
 _SLICE: Final = 1_024
 _UNSEARCHED: Final = 2_048
-"""Smaller reads have room for few such records. To search 1.4 KB took 4,000 instructions."""
+"""Reads up to this size hold few short records. To search 1.4 KB took 4,000 instructions."""
 _FIRST_PARTS: Final = 32
 """So many times a connection's large reads are decrypted a record's size at a time. By then a flood
 has ended it, and the rest of the read has cost nothing."""

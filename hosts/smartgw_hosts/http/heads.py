@@ -56,6 +56,7 @@ _TAB: Final = 0x09
 _SPACE: Final = 0x20
 _COMMA: Final = 0x2C
 _P: Final = 0x50
+"""The first byte of POST, PUT and PATCH."""
 _AROUND: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
 """Bytes of a head beside its method, target, host and other lines."""
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
@@ -137,10 +138,10 @@ class FieldNames:
         return kind
 
     def section(self, fields: bytes, most: int) -> "RequestHead | None":
-        """Return the cached result for these field lines, or None. A head may have `most`.
+        """Return the cached result for these field lines, or None.
 
         Clients repeat their lines in each request. If Host is not among them, the result has an
-        empty `authority`.
+        empty `authority`. `most`: the number of fields that a head may have, including Host.
         """
         known = self._sections.get(fields)
         return known[0] if known is not None and known[1] < most else None
@@ -148,7 +149,7 @@ class FieldNames:
     def remember(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
         """Cache the result for these field lines, if they are likely to be repeated.
 
-        They are all of the head, `with_host`, or else those behind Host, which is the first.
+        `with_host`: Host is among them. Otherwise it is the first line of `head`.
         """
         if len(fields) <= _MAX_SECTION and not head.length and not head.expect:
             if len(self._sections) >= _MAX_SECTIONS:
@@ -483,8 +484,8 @@ def parse_repeated(
     Return None for a head that needs `parse_request`, such as a malformed one.
 
     Args:
-        host: the value of Host, None if it is among `fields`.
-        fields: the other field lines, with CRLF between them.
+        host: the value of Host, if that stands before `fields`. None if it is among them.
+        fields: the field lines, with CRLF between them.
     """
     known = names.section(fields, bounds.fields)
     if (

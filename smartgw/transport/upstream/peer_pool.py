@@ -26,8 +26,11 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 # A gateway that could not be reached is tried again in the background, so that no request waits
 # for one that is still away.
 _PROBE_SECONDS = 5.0
+
 FIRST_DIALS, _MOST_DIALS = 32, 256
+"""The first and the largest size of a `DialWindow`."""
 _BUSY = Verdict(Proof.UNREACHABLE, "busy with handshakes")
+"""A lost handshake that is tried again. It fails no request, and the gateway stays in use."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,11 +49,14 @@ class DialWindow:
         self._halved_at = 0.0
 
     def succeed(self, *, wanted: bool) -> None:
-        """Count a new connection. `wanted`: requests still wait."""
+        """Count a new connection. `wanted`: requests still wait, else the window starts anew."""
         self.size = min(self.size + 1, _MOST_DIALS) if wanted else FIRST_DIALS
 
     def back_off(self, began: float, now: float) -> bool:
-        """Count a lost handshake. Return False if fewer at once cannot help."""
+        """Count a lost handshake. Return False if fewer at once cannot help.
+
+        All that `began` before the last halving count as one.
+        """
         if began < self._halved_at:
             return True
         if self.size == 1:
@@ -66,6 +72,7 @@ class GatewayEndpoint(PoolEndpoint):
     Attributes:
         failing: its last error, empty if there is none.
         probed: this gateway is checked again in the background. `probing`: a check is in progress.
+        window: limits `dialling`, if the link has TLS.
     """
 
     __slots__ = ("failing", "gateway", "probed", "probing", "window")
