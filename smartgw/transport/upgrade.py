@@ -6,13 +6,23 @@ or after its idle timeout.
 
 import asyncio
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.websocket import GOING_AWAY, FrameTracker
 
 _STEPS = 512
 """Maximum number of frame heads and payloads in an event loop iteration."""
+
+
+class _Closed:
+    """Stands for the transport of a lost connection."""
+
+    def is_closing(self) -> bool:
+        return True
+
+
+_CLOSED: Final = cast("asyncio.Transport", _Closed())
 
 
 class RelayEnd(asyncio.Protocol):
@@ -26,7 +36,7 @@ class RelayEnd(asyncio.Protocol):
         self.other: RelayEnd
         self.ended = False
         self.lost = False
-        self._on_lost = on_lost
+        self._on_lost: Callable[[], None] | None = on_lost
 
     def data_received(self, data: bytes) -> None:
         self.relay.touch()
@@ -48,7 +58,10 @@ class RelayEnd(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
-        self._on_lost()
+        # The ends are a cycle, and these two may hold all unsent data of an HTTP/2 connection.
+        on_lost, self._on_lost, self.transport = self._on_lost, None, _CLOSED
+        if on_lost is not None:
+            on_lost()
         self.relay.close()
 
     def pause_writing(self) -> None:

@@ -526,12 +526,24 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
 
 
 def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: 19 MiB of each connection waited for the garbage collector, which may not come."""
-    host = make_host(each(lambda connection, _: connection.reply(bytes(1_000_000))))
+    """3.12: 19 MiB of each waited for the garbage collector, in cycles of streams and of relays."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/":
+            connection.reply(bytes(1_000_000))
+        else:
+            accept(connection, request)
+            connection.ended()
+            raise EOFError
+
+    host = make_host(each(behaviour))
+    fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
     sizes = []
     for _ in range(4):
         with Http2Client(gateway, host.hostname, reads=False) as client:
+            client.request("/socket", "CONNECT", *fields, end=False)
             assert hoard(client, 0)
+            assert client.streams[1].status == 200
         wait_until(lambda: not counted(gateway, "smartgw_connections"))
         sizes.append(gateway.rss())
     assert sizes[-1] - sizes[0] < 35 << 20
