@@ -60,19 +60,26 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         print(json.dumps({"gateways": found}), flush=True)
     else:
         told = [gateway for gateway in found if "error" not in gateway]
+        silent = len(found) - len(told)
         if args.watch and sys.stdout.isatty():
             # Those that do not answer are named below, in up to two lines each.
-            layout.redraw(_lines(told, args), 2 * (len(found) - len(told)))
+            layout.redraw(_lines(told, silent, args), 2 * silent)
         else:
-            layout.show(_lines(told, args))
+            layout.show(_lines(told, silent, args))
         sys.stdout.flush()
     return gateways.name_silent("status", found)
 
 
-def _lines(told: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iterator[str]:
-    """Yield the lines about the gateways that have answered."""
+def _lines(
+    told: Sequence[Mapping[str, Any]], silent: int, args: argparse.Namespace
+) -> Iterator[str]:
+    """Yield the lines about the gateways that have answered. `silent` others have not."""
     if told:
-        yield from problems_list(gateway["problems"] for gateway in told)
+        problems = [gateway["problems"] for gateway in told]
+        if silent and not present_problems(problems):
+            yield "Not all gateways answer. The others report no problem yet."
+        else:
+            yield from problems_list(problems)
         yield from ("", *clusters_table(told))
     for gateway in told:
         status = gateway["status"]
@@ -124,7 +131,7 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
     for problem in ordered[:MAX_PROBLEMS]:
         yield from layout.beside(f"{problem['severity']:<9} ", clean(problem["message"]), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
-        more = f" It has come {problem['times']} times." if problem["times"] > 1 else ""
+        more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
         effect = f"{since}{more} {clean(problem['effect'])}"
         lines = (effect, *_next(clean(problem["next"]), columns), f"More: {problem['runbook']}")
         for text in lines:

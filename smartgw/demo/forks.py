@@ -81,8 +81,9 @@ def _run_module(command: Sequence[str], env: Mapping[str, str]) -> int:
     os.environ.clear()
     os.environ.update(variables)
     sys.argv = list(command[2:])
-    # This process may have been started by the same module, and `runpy` warns of that.
-    sys.modules.pop(f"{command[2]}.__main__", None)
+    # This process may have imported the module that runs, and `runpy` warns of that.
+    is_package = hasattr(sys.modules.get(command[2]), "__path__")
+    sys.modules.pop(f"{command[2]}.__main__" if is_package else command[2], None)
     try:
         runpy.run_module(command[2], run_name="__main__", alter_sys=True)
     except SystemExit as end:

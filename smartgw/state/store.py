@@ -199,7 +199,7 @@ class Store:
         desired, age, bucket = self.desired, self.age, self._follower.bucket
         if why := self.fault or self._write_fault:
             old = f" of {age:.0f} s ago" if age else ""
-            effect = f"Apps are served by the state{old}. Writes are refused."
+            effect = f"Apps are served by the state{old}. It cannot be changed."
             step = f"nats stream info KV_{self._name} shows its servers and its leader."
             facts: dict[str, object] = {"why": why, "effect": effect, "next": step}
             yield PartFault(ProblemId.STATE_DOWN, facts)

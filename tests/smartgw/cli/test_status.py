@@ -134,6 +134,12 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     assert gateway["status"]["hosts"]["total"] == 1502
 
 
+@pytest.mark.parametrize(("silent", "begins"), [(0, "Nothing is wrong."), (1, "Not all gateways")])
+def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
+    """17.22: the others need some seconds to notice that it is gone."""
+    assert next(status._lines([{"problems": []}], silent, parse())).startswith(begins)
+
+
 @pytest.mark.parametrize("endpoint_text", ["127.0.0.1:1", "not:a:port", "[::1", "a b:1"])
 def test_nobody_there_fails_with_a_remedy(
     endpoint_text: str, capsys: pytest.CaptureFixture[str]

@@ -232,7 +232,7 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     gateways.nats.kill()
     await until(lambda: not gateway.store.live)
     assert gateway.store.desired.app("shop") == SHOP
-    assert "Writes are refused" in faults_told(gateway.store.faults())[0]
+    assert "It cannot be changed" in faults_told(gateway.store.faults())[0]
     assert gateway.store.age is not None
     for change in (
         gateway.store.write(register(app_id="x")),
