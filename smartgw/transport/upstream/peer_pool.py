@@ -18,10 +18,10 @@ from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.upstream.dialler import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_handshake import PeerOpening
-from smartgw.transport.upstream.pool import ExchangePool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import ANSWER_FOR, ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
-from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewhere
 
 # A gateway that could not be reached is tried again in the background, so that no request waits
 # for one that is still away.
@@ -207,10 +207,9 @@ class PeerPool(ExchangePool):
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         super().tell(endpoint, verdict)
-        crowded = self._is_crowded(cast("GatewayEndpoint", endpoint))
-        if crowded and verdict.reason is Proof.TIMEOUT and self.doubts_all():
-            # Else they would wait for one timeout after another.
-            self.turn_away(Reason.CONNECT_TIMEOUT)
+        if self.doubts_all() and len(self.waiting) > sum(gate.dialling for gate in self._gates):
+            # Else those without a handshake of their own would wait for one failure after another.
+            self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.link_failures[verdict.reason] += 1

@@ -28,7 +28,7 @@ from tests.forwarders import cluster_key, entry, list_text
 from tests.listening import listening
 from tests.servers import PATIENCE
 
-AWAY, SOUND, SILENT = 7001, 7002, 7003
+AWAY, SOUND, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
 
 
 class Pools:
@@ -64,7 +64,10 @@ class Pools:
         if gateway.port == AWAY and not self.hang:
             self.refused.set()
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "refused"))
-        if gateway.port == SILENT:
+        if gateway.port == DROPPING:
+            await asyncio.sleep(0)
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "reset"), dropped=True)
+        if gateway.port in (SILENT, ALSO_SILENT):
             await asyncio.sleep(0)
             raise ConnectFailed(Verdict(Proof.TIMEOUT, "no connection in time"), silent=True)
         if gateway.port == AWAY:
@@ -134,6 +137,25 @@ async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
     await pools.tasks[0]
     assert len(pools.failed) == 3 * FIRST_DIALS
     await end(*pools.tasks)
+
+
+@pytest.mark.parametrize(
+    ("ports", "rounds"), [((ALSO_SILENT, SILENT), 2), ((DROPPING,), 3), ((AWAY,), 2)]
+)
+async def test_a_burst_fails_over_together_when_no_gateway_is_left(
+    ports: tuple[int, ...], rounds: int
+) -> None:
+    """4.5, 5.1: it does not wait for a failed handshake for each of its requests."""
+    pools: Any = Pools()
+    _, link = linked(pools, *ports, scheme="https")
+    for gate in link.endpoints[:-1]:
+        link.doubt(gate, "it has failed before")
+    for _ in range(10 * FIRST_DIALS):
+        link.take(Waiting())
+    for task in pools.tasks:
+        await task
+    assert len(pools.failed) == 10 * FIRST_DIALS
+    assert pools.asked.total() <= rounds * FIRST_DIALS
 
 
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
