@@ -163,7 +163,8 @@ class PeerPool(ExchangePool):
             busy = failed.dropped or (failed.silent and gate.heard > heard)
             if prove or tls is None or gate.failing or not busy:
                 raise
-            if not gate.window.back_off(began, time.monotonic()):
+            # A single request gains nothing by a smaller window, and its failover would wait.
+            if len(self.waiting) < 2 or not gate.window.back_off(began, time.monotonic()):
                 raise
             self.count_failure(failed.verdict)
             raise ConnectFailed(_BUSY) from None

@@ -158,6 +158,16 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     assert pools.asked.total() <= rounds * FIRST_DIALS
 
 
+async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
+    """4.5: a load balancer without backends accepts connections, and ends them."""
+    pools: Any = Pools()
+    _, link = linked(pools, DROPPING, scheme="https")
+    link.take(Waiting())
+    for task in pools.tasks:
+        await task
+    assert (len(pools.failed), pools.asked.total()) == (1, 1)
+
+
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
     """4.5: those that began together count as one. A gateway that loses a single one has failed."""
     window = DialWindow()
