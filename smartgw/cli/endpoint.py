@@ -315,6 +315,12 @@ def ask_any(
     return last, ask(last, method, path, body, fields)
 
 
+def owner_of(gateway: ApiEndpoint, app_id: str) -> str | None:
+    """Return the cluster that owns an app, None if that is unknown. Raises CommandError."""
+    found = done(ask(gateway, "GET", f"/api/v3/discovery/owner?{urlencode({'app': app_id})}"))
+    return None if found["owner"] is None else str(found["owner"])
+
+
 def pages(
     gateways: Sequence[ApiEndpoint],
     path: str,

@@ -4,6 +4,7 @@ import argparse
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from smartgw.cli import CommandError, known
@@ -16,9 +17,10 @@ from smartgw.cli.endpoint import (
     endpoints,
     listed,
     name_absent,
+    owner_of,
 )
 from smartgw.cli.keygen import check_cluster, check_host
-from smartgw.cli.layout import listing, tell
+from smartgw.cli.layout import complain, listing, tell
 from smartgw.cli.parser import address, argument, between, checked
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
@@ -28,6 +30,7 @@ from smartgw_hosts.tunnel.tokens import SECRET_BYTES, JoinString, digest_of, tok
 NEW = "\0"
 """The value of `--token` without a value, which no token has."""
 TOKEN_SECONDS = 86_400
+MAX_OWNERS_ASKED = 10
 
 HELP = "trust hosts: list enrolments, enrol a host, or end that"
 EXAMPLES = f"""\
@@ -118,8 +121,10 @@ def run(args: argparse.Namespace) -> int:
         text = f"host {args.host} of {cluster} is trusted no more"
     else:
         wanted = {"key": _public(args.key), "apps": args.apps, "expires": args.expires}
-        said = done(ask_any(gateways, "PUT", path, wanted)[1], (200, 201))
+        gateway, answer = ask_any(gateways, "PUT", path, wanted)
+        said = done(answer, (200, 201))
         text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
+        _name_other_owners(gateway, cluster, said["apps"])
     tell(said, [text], as_json=args.json)
     return 0
 
@@ -162,6 +167,18 @@ def _token(args: argparse.Namespace) -> int:
     ]
     tell({**said, "join": joining.encode()}, lines, as_json=args.json)
     return 0
+
+
+def _name_other_owners(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
+    """Warn of apps whose writes go to another cluster. That is no error: hosts may stand in."""
+    with suppress(CommandError):  # the host is enrolled all the same
+        for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
+            if (owner := owner_of(gateway, app)) not in (None, cluster):
+                complain(
+                    "smartgw enrol",
+                    f"{owner} owns {app}, so a host of {cluster} only stands in for reads. "
+                    f"Writes need a host with --cluster {owner}.",
+                )
 
 
 def _own_cluster(gateways: Sequence[ApiEndpoint]) -> str:

@@ -21,12 +21,12 @@ from smartgw.cli.apps import MEMBERS
 from smartgw.cli.credentials import MAX_DEMO, read_own
 from smartgw.cli.endpoint import (
     DEMO_FOLDER,
-    ApiAnswer,
     ApiEndpoint,
     Unreachable,
     ask,
     ask_any,
     done,
+    owner_of,
 )
 from smartgw.routing.reserved import default_label
 from smartgw_hosts import keyfile
@@ -262,7 +262,7 @@ def _join(
         apps, own_id = [name], host_id or f"{name}_1"
     if own_id is None:
         raise CommandError(f"{MOST_NAMES - 1} hosts of {apps[0]} run already")
-    owners = {app: _owner(gateway, app) for app in apps}
+    owners = {app: owner_of(gateway, app) for app in apps}
     cluster, notes = _home(demo, cluster_id, owners)
     path = key or claims.folder / f"{own_id}.seed"
     if key is None:
@@ -328,12 +328,6 @@ def _object(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, dict):
         raise CommandError("the gateway's answer is no JSON object; is the demo of this version?")
     return value
-
-
-def _owner(gateway: ApiEndpoint, app_id: str) -> str | None:
-    answer: ApiAnswer = ask(gateway, "GET", f"/api/v3/discovery/owner?{urlencode({'app': app_id})}")
-    found = done(answer)["owner"]
-    return None if found is None else str(found)
 
 
 def _home(

@@ -106,6 +106,20 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     assert all(cluster in say("status") for cluster in IDS)
 
 
+@pytest.mark.parametrize("cluster", ["east", "west"])
+def test_enrol_warns_of_a_cluster_that_gets_no_writes(
+    demo: Demo, cluster: str, tmp_path: Path
+) -> None:
+    """4.2, 12.4: a host outside the owner answers GET and never sees a POST."""
+    key = str(tmp_path / "host.seed")
+    assert run("keygen", key)[0] == 0
+    words = ("enrol", "shop-9", "--app=shop", "--app=shop-*", "--key", key, "--cluster", cluster)
+    code, _, errors = run(*words, "--dir", str(demo.folder))
+    warning = "smartgw enrol: west owns shop, so a host of east only stands in for reads. "
+    warning += "Writes need a host with --cluster west.\n"
+    assert (code, errors) == (0, warning if cluster == "east" else "")
+
+
 def test_one_counter_whoever_is_asked(demo: Demo) -> None:
     """4.2, 12.3: a gateway that is not the owner forwards to the owner's: the count, kept per
     cluster, is the owner's, whichever gateway is asked.
