@@ -36,7 +36,8 @@ CHECKS = (
     ),
     Check(
         "compile-cost",
-        "`smartgw compile` takes at most a quarter of the CPU time and memory of commit 9c40375.",
+        "`smartgw compile` takes at most a quarter of the CPU time and memory of commit 9c40375, "
+        "and has at least nine tenths of its gain. Needs wrk and nginx.",
         drill("compile_cost"),
     ),
     Check(

@@ -24,6 +24,7 @@ from tests.servers import Nats
 from tests.stores import BUCKET, many
 
 REPO = Path(__file__).parents[2]
+PARTS = "smartgw", "hosts", "dns", "certs"
 WITHOUT_RULES = "47dd1977"
 WITHOUT_CHANGES = "94edfd44"
 MOST_COST = 1.2
@@ -37,16 +38,21 @@ class Released(Gateway):
         settings = dict(own(folder, name, {"state": {"reconcile": 3600}}))
         del settings["plugins"]
         super().__init__(cluster, settings)
-        self._path = os.pathsep.join(str(source / part) for part in ("", "hosts", "dns", "certs"))
+        self._path = python_path(source)
 
     def command(self) -> list[str]:
         return ["env", f"PYTHONPATH={self._path}", "PYTHONSAFEPATH=1", *super().command()]
 
 
+def python_path(source: Path) -> str:
+    """Return the PYTHONPATH with which Python runs the code in `source`."""
+    return os.pathsep.join(map(str, (source, *(source / part for part in PARTS[1:]))))
+
+
 def checked_out(commit: str, folder: Path) -> Path:
     source = folder / commit
     source.mkdir()
-    archive = ("git", "archive", commit, "smartgw", "hosts", "dns", "certs")
+    archive = ("git", "archive", commit, *PARTS)
     subprocess.run(
         ("tar", "x"), input=subprocess.check_output(archive, cwd=REPO), cwd=source, check=True
     )
