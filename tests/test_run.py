@@ -167,11 +167,26 @@ def test_a_command_that_is_none(checkout: Path) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("dmeo", "demo"), ("tests", "test"), ("smartgv", "smartgw"), ("status", "smartgw status")],
+)
+def test_a_slip_installs_nothing(tmp_path: Path, typed: str, meant: str) -> None:
+    """12.6, 17.23: the nearest command is named at once, not after a minute of installing."""
+    for name in ("run", *LOCKS):
+        shutil.copy(REPO / name, tmp_path)
+    (tmp_path / "smartgw").symlink_to(REPO / "smartgw")
+    done = run(tmp_path, typed)
+    said = f"run: there is no command {typed}; did you mean ./run {meant}?\n"
+    assert (done.returncode, done.stderr) == (127, said)
+    assert not (tmp_path / ".venv").exists()
+
+
 def test_help_needs_no_environment(tmp_path: Path) -> None:
     """12.6: help is there at once; no command at all is wrong usage."""
     shutil.copy(REPO / "run", tmp_path)
     assert run(tmp_path, "--help").stdout.startswith("usage: ./run COMMAND")
-    assert run(tmp_path).returncode == 2
+    assert run(tmp_path).returncode == run(tmp_path, "").returncode == 2
     assert not (tmp_path / ".venv").exists()
 
 
