@@ -55,6 +55,18 @@ class CertificateWrite(Model):
     key: str = Field(max_length=_MOST_OF_KEY, repr=False, description="PEM, without a passphrase.")
 
 
+class RootOf(Model):
+    """Which root of your own authority is requested."""
+
+    root_of: str | None = Field(
+        None,
+        max_length=253,
+        description="A hostname: `roots` has the root that signs for it, not those of the base "
+        "domains.",
+        examples=["shop.localhost"],
+    )
+
+
 class CertificateList(Model):
     """All certificates of the gateways."""
 
@@ -84,6 +96,7 @@ LIST_CERTIFICATES = Operation(
         ResponseSpec(200, "The certificates.", CertificateList),
         ResponseSpec(404, "No authority is named in the settings.", models.Error),
     ),
+    query=RootOf,
 )
 RENEW_CERTIFICATE = Operation(
     "renew_certificate",
@@ -147,12 +160,14 @@ class CertificateControl:
 
     async def _list(self, call: Call) -> Reply:
         orders = self._orders()
+        query: RootOf = call.query
+        signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
         found = [
             dict(one)
             | {name: one[name] and rfc3339(one[name]) for name in ("not_after", "next_at", "since")}
             for one in await orders.listed()
         ]
-        accounts, roots = dict(orders.authorities.urls()), dict(orders.authorities.roots())
+        accounts, roots = dict(orders.authorities.urls()), orders.authorities.roots(signed or None)
         left = orders.second_key_secrets
         return Reply(
             {

@@ -101,10 +101,13 @@ class Authorities:
         known = ((name, account.facts) for name, account in self._accounts.items())
         return {name: facts.account for name, facts in known if facts is not None}
 
-    def roots(self) -> dict[str, str]:
-        """Return the private root certificates in PEM, by their domain."""
+    def roots(self, name: str | None) -> dict[str, str]:
+        """Return private root certificates in PEM, by their domain.
+
+        That which signs for the hostname `name`, or without one those of the base domains.
+        """
         found = {}
-        for domain in self._settings().base_domains:
+        for domain in self._settings().base_domains if name is None else [self._domain_of(name)]:
             entry = self._bucket.records.get(root_key(domain))
             if entry is not None and entry.value is not None:
                 with contextlib.suppress(Locked):

@@ -51,7 +51,10 @@ ACTIONS = {
         ),
         argument("--key", metavar="FILE", type=Path, required=True, help="PEM"),
     ),
-    "root": action("the root of your own authority, in PEM"),
+    "root": action(
+        "the root of your own authority, in PEM",
+        argument("name", metavar="HOSTNAME", nargs="?", help="default: the base domains"),
+    ),
     "account": action("the accounts with authorities"),
 }
 
@@ -69,11 +72,17 @@ def run(args: argparse.Namespace) -> int:
             text = f"all gateways serve this certificate for {args.name}"
         tell({"name": args.name, "action": args.action}, [text], as_json=args.json)
         return 0
-    found = done(ask_any(gateways, "GET", _PATH)[1])
+    path = root_path(args.name) if args.action == "root" and args.name else _PATH
+    found = done(ask_any(gateways, "GET", path)[1])
     if args.action == "show":
         found = _one(found["certificates"], args.name)
     tell(found, _lines(args.action, found), as_json=args.json)
     return 0
+
+
+def root_path(name: str) -> str:
+    """Return where the API has the private root that signs for a hostname."""
+    return f"{_PATH}?root_of={quote(name, safe='')}"
 
 
 def _text(path: Path) -> str:

@@ -10,6 +10,7 @@ import errno
 import importlib
 import json
 import os
+import shlex
 import socket
 import sys
 import time
@@ -19,15 +20,17 @@ from typing import Any, Final
 
 from smartgw.cli import CommandError, progress
 from smartgw.cli.apps import MEMBERS
+from smartgw.cli.certs import root_path
 from smartgw.cli.demo import Interrupted, Signals
 from smartgw.cli.endpoint import ApiEndpoint, Unreachable, ask, done
 from smartgw.cli.join import LIMIT
+from smartgw.cli.layout import report
 from smartgw.cli.parser import app_address, argument, between, checked
 from smartgw.cli.proxy_files import APP, HOST, SiteFiles, every_address, plan_site
 from smartgw.config.load import split_host_port
 from smartgw.demo.children import Child, Died, ProcessGuard, end, wait_for
 from smartgw.routing.names import canonical_hostname
-from smartgw.scratch import ScratchFolder
+from smartgw.scratch import ScratchFolder, write_private
 
 HELP = "serve one app at its domain, with HTTPS, from nothing"
 EXAMPLES = """\
@@ -154,8 +157,23 @@ class _Site:
 
     def __init__(self, files: SiteFiles, args: argparse.Namespace, gateway: ApiEndpoint) -> None:
         self._gateway, self._to, self._names = gateway, args.to, args.names
+        self._roots = files.folder / "root.pem"
         port = "" if files.https_port == 443 else f":{files.https_port}"
         self.urls = [f"https://{name}{port}/" for name in args.names]
+
+    def trust(self) -> list[str]:
+        """Write the roots of the gateway's own authority, if it signs. Return how to use them."""
+        roots: dict[str, str] = {}
+        with contextlib.suppress(Unreachable):
+            for name in self._names:
+                roots |= done(ask(self._gateway, "GET", root_path(name)))["roots"]
+        if not roots:
+            return []
+        write_private(self._roots, "".join(roots.values()))
+        return [
+            "Its certificate is from an authority of your own, which browsers do not know:",
+            f"  curl --cacert {shlex.quote(str(self._roots))} {self.urls[0]}",
+        ]
 
     def missing(self) -> str | None:
         """Return what the user has to do, "" if waiting is enough, or None if everything works."""
@@ -186,10 +204,11 @@ def _watch(site: _Site, children: Sequence[Child], signals: Signals, *, as_json:
     while not signals.count:
         if (missing := site.missing()) and missing != told:
             progress.clear()
-            print(missing, file=sys.stderr, flush=True)
+            report([missing], sys.stderr)
         elif missing is None and told is not None:
             progress.clear()
             print(json.dumps({"urls": site.urls}) if as_json else "\n".join(site.urls), flush=True)
+            sys.stderr.writelines(f"{line}\n" for line in site.trust())
         elif missing == "" and not told:
             progress.show("ordering a certificate ...")
         told = told if missing == "" else missing

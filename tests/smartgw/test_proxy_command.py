@@ -6,6 +6,7 @@ import shlex
 import signal
 import socket
 import ssl
+import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -98,10 +99,12 @@ def machine() -> Iterator[Machine]:
     made.stop()
 
 
-def _end(process: Program) -> None:
+def _end(process: Program) -> str:
+    """Press Ctrl-C. Return what the program has printed as errors."""
     process.send_signal(signal.SIGINT)
     output, errors = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0, output + errors
+    return errors
 
 
 def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
@@ -109,9 +112,20 @@ def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
     with machine.proxy(tmp_path) as process:
         assert process.stdout.readline() == f"https://{NAME}:{machine.https}/\n"
         assert machine.shown() is not None
-        _end(process)
+        assert "--cacert" not in _end(process)
     assert machine.is_quiet()
     assert not list(tmp_path.iterdir())
+
+
+def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: Path) -> None:
+    """17.32: curl refuses a certificate of the gateway's own authority, until it has the root."""
+    site = ["proxy", "--from", "shop.localhost", "--to", machine.app.address]
+    ports = ["--http-port", str(machine.http), "--https-port", str(machine.https)]
+    with machine.run([*SMARTGW, *site, *ports], tmp_path) as process:
+        wait_until(lambda: process.errors.endswith(f":{machine.https}/\n"))
+        curl = shlex.split(process.errors.splitlines()[-1])
+        subprocess.run([*curl, "-fsS"], check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+        _end(process)
 
 
 def test_what_was_saved_serves_the_same(machine: Machine, tmp_path: Path) -> None:
