@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from smartgw.cli.layout import folded, width
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 
@@ -39,16 +40,29 @@ class _Lines(logging.Formatter):
         whole, lines = record.message, []
         copied = getattr(record, "copy", "")
         for record.message in whole.removesuffix(copied).splitlines() or [""]:
-            lines.append(super().formatMessage(record).rstrip())
+            lines += self.wrap(super().formatMessage(record).rstrip())
         record.message = whole
         return "\n".join([*lines, copied] if copied else lines)
+
+    def wrap(self, line: str) -> list[str]:
+        return [line]
+
+
+class _WrappedLines(_Lines):
+    """Formats log records for a terminal: without the date, and within its width."""
+
+    default_time_format, default_msec_format = "%H:%M:%S", None
+
+    def wrap(self, line: str) -> list[str]:
+        return folded(line, width())
 
 
 def log_to_stderr(level: str, *, as_json: bool) -> None:
     """Log to stderr from this level, as lines or as JSON."""
+    lines = _WrappedLines if sys.stderr.isatty() else _Lines
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
-        _JsonLines() if as_json else _Lines("%(asctime)s %(levelname)s %(message)s")
+        _JsonLines() if as_json else lines("%(asctime)s %(levelname)s %(message)s")
     )
     logging.basicConfig(level=level.upper(), handlers=[handler])
 

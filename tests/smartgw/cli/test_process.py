@@ -1,6 +1,7 @@
 """What the long-running commands log like."""
 
 import os
+import pty
 import subprocess
 import sys
 
@@ -16,6 +17,21 @@ def test_every_line_of_a_message_has_its_time_and_level() -> None:
     first, second = done.stderr.splitlines()
     assert first.endswith(" ERROR one:")
     assert second == first.replace("one:", "two")
+
+
+def test_a_terminal_gets_lines_that_fit() -> None:
+    """17.23: `smartgw host` is watched by people."""
+    program = (
+        "import logging; from smartgw.cli.process import log_to_stderr as log; "
+        "log('info', as_json=False); logging.error('word ' * 40)"
+    )
+    ours, theirs = pty.openpty()
+    with open(ours, "rb", 0) as terminal, open(theirs, "wb") as errors:
+        subprocess.run([sys.executable, "-c", program], stdout=errors, stderr=errors, check=True)
+        shown = b""
+        while shown.count(b"word") < 40:
+            shown += terminal.read(4096)
+    assert max(map(len, shown.splitlines())) <= 80
 
 
 def test_what_is_to_be_copied_stays_as_it_is() -> None:
