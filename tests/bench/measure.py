@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
+from typing import NamedTuple
 
 from smartgw.proxy.access_log import FLUSH_INTERVAL
 from tests.bench import load, proc, stats
@@ -28,7 +29,7 @@ _SETTLE = 0.5
 _WAIT_FOR_CORES = 0.2
 _SLICE, _BETWEEN_SLICES = 0.05, 0.004
 _UNTIL_LOGGED = 1.2 * FLUSH_INTERVAL
-"""Between the turns of one gateway. Else one pays for the log of another: a fifth of a request."""
+"""So long after a slice, a gateway has written its log. That is a fifth of a request's cost."""
 _REST = 1.0
 
 
@@ -54,6 +55,12 @@ class Pace:
     rounds: int
     seconds: int
     patience: float
+
+
+class _Slice(NamedTuple):
+    turn: Turn
+    cpu_before: float
+    end: float
 
 
 def idle(running: Running) -> Row:
@@ -136,38 +143,42 @@ def interleaved(turns: Sequence[Turn], seconds: float) -> dict[Turn, tuple[float
     Return the CPU µs of a request, and the number of errors. Raises LoadFailed.
 
     The speed of a shared machine changes by a half within seconds. In slices, all meet the same
-    changes. The pauses spoil rates and latencies, so `take` measures those. What a proxy uses at
-    rest counts for its own slices only, or a figure would rise with the number of turns.
+    changes. The pauses spoil rates and latencies, so `take` measures those.
+
+    A turn pays for its slices, and for its log shortly after each. What a proxy uses at rest is
+    deducted after a slice only. Over the whole wait, its error would grow with the number of turns.
     """
     proxies = {turn.running for turn in turns}
     pause = _BETWEEN_SLICES if len(proxies) == len(turns) else _UNTIL_LOGGED
     duration = math.ceil(seconds * len(turns) * (1 + pause / _SLICE))
     spent = dict.fromkeys(turns, 0.0)
     resting = _cores_at_rest(proxies)
-    last: dict[Running, tuple[Turn, float]] = {}
+    unpaid: dict[Running, _Slice] = {}
 
-    def hand_over(turn: Turn) -> None:
-        """Charge a proxy's work to its last turn: that includes what it does after a slice."""
-        used = _cpu_seconds(turn.running) - resting[turn.running] * time.monotonic()
-        before, since = last.get(turn.running, (turn, used))
-        spent[before] += used - since
-        last[turn.running] = turn, used
+    def charge(running: Running) -> None:
+        turn, cpu_before, end = unpaid.pop(running)
+        at_rest = resting[running] * (time.monotonic() - end)
+        spent[turn] += _cpu_seconds(running) - cpu_before - at_rest
 
     with contextlib.ExitStack() as stack:
         loads: dict[Turn, Load] = {}
         while left := [turn for turn in turns if turn not in loads or not loads[turn].over]:
             for turn in left:
-                hand_over(turn)
+                for running, last in list(unpaid.items()):
+                    if running is turn.running or time.monotonic() > last.end + _UNTIL_LOGGED:
+                        charge(running)
+                cpu_before = _cpu_seconds(turn.running)
                 if turn not in loads:
                     started = Load(turn.case, turn.port, duration, turn.script)
                     loads[turn] = stack.enter_context(started)
                 loads[turn].work_for(_SLICE)
-                spent[turn] += resting[turn.running] * _SLICE
+                unpaid[turn.running] = _Slice(turn, cpu_before, time.monotonic())
                 time.sleep(pause)
-        time.sleep(FLUSH_INTERVAL)
-        for turn in turns:
-            hand_over(turn)
-            turn.running.empty_log()
+        time.sleep(_UNTIL_LOGGED)
+        for running in list(unpaid):
+            charge(running)
+        for running in proxies:
+            running.empty_log()
         results = {turn: loads[turn].result() for turn in turns}
     return {
         turn: (spent[turn] * 1e6 / max(1, result.requests), result.errors)
