@@ -77,8 +77,8 @@ def advice(
         "why that may be:",
         "- it is not enrolled, or with another key: add the entry below to the enrolment file of "
         f"the gateways of cluster {cluster}",
-        f"- the gateways are of another cluster than {cluster}: name theirs here",
-        f"- the gateways are on another bus than {bus}: name theirs here",
+        f"- the gateways are of another cluster than {cluster}: give this host their cluster",
+        f"- the gateways are on another bus than {bus}: give this host their bus",
         "- several processes share its port, and another of them was asked: then all is well",
     )
     return "\n".join(reasons), enrolment_entry(host_id, key, cluster, apps)

@@ -111,7 +111,7 @@ class WriteGuard:
         if self._sources:
             self._task = asyncio.create_task(self._follow(), name="smartgw-host-clusters")
         else:
-            _log.info("no gateway is named to ask for the list of clusters: no write is refused")
+            _log.info("no gateway is named that knows the owners, so this host takes all writes")
 
     async def stop(self) -> None:
         """Stop. The present list stays in force."""

@@ -177,7 +177,7 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
     app = done(answer, (200, 201))
     names = ", ".join(app["served"]) or "no hostname"
     what = "is registered and" if answer.status == 201 else "is"
-    where = "served as" if app["state"] == "active" else "and keeps"
+    where = "served as" if app["state"] == "active" else "and reserves"
     return conclude(args, app, [f"{args.app} {what} {app['state']}, {where} {names}"])
 
 

@@ -467,7 +467,9 @@ def _watch(running: Running, signals: Signals, folder: Path) -> None:
         for child in running.children():
             if child not in told and child.ended():
                 told.add(child)
-                print(child.report(), file=sys.stderr, flush=True)
+                # Its log would scroll the introduction away, and says nothing about a kill.
+                again = f"{child.ending()}; to start it again: kill -USR1 {os.getpid()}"
+                print(again if child.killed() else child.report(), file=sys.stderr, flush=True)
         time.sleep(0.1)
 
 
@@ -476,9 +478,10 @@ def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
     command = f"{started_as} smartgw" if started_as else "smartgw"
     # Those that somebody types; what else moved is in demo.json, where `smartgw` finds it.
     first = running.clusters[0]
-    for pair in first.taken:
-        if f"127.0.0.1:{pair.used}" in (first.http, first.internal):
-            yield f"{pair.wanted} is taken: using {pair.used}"
+    typed = first.http, first.internal, first.nats
+    moved = [pair for pair in first.taken if f"127.0.0.1:{pair.used}" in typed]
+    if moved:
+        yield "Ports are taken: using " + ", ".join(f"{one.used} for {one.wanted}" for one in moved)
     yield from introduction(
         running.describe(), args.dir.absolute(), os.getpid(), command, _where(args)
     )

@@ -12,6 +12,7 @@ from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
     ApiEndpoint,
+    ask,
     ask_any,
     done,
     endpoints,
@@ -22,7 +23,9 @@ from smartgw.cli.endpoint import (
 from smartgw.cli.keygen import check_cluster, check_host
 from smartgw.cli.layout import complain, listing, tell
 from smartgw.cli.parser import address, argument, between, checked
+from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.keyfile import KeyFileError, load
+from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.token_records import MAX_USES
 from smartgw_hosts.tunnel.tokens import SECRET_BYTES, JoinString, digest_of, token_text
@@ -124,7 +127,8 @@ def run(args: argparse.Namespace) -> int:
         gateway, answer = ask_any(gateways, "PUT", path, wanted)
         said = done(answer, (200, 201))
         text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
-        _name_other_owners(gateway, cluster, said["apps"])
+        for doubt in _doubts(gateway, cluster, said["apps"]):
+            complain("smartgw enrol", doubt)
     tell(said, [text], as_json=args.json)
     return 0
 
@@ -169,15 +173,20 @@ def _token(args: argparse.Namespace) -> int:
     return 0
 
 
-def _name_other_owners(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
-    """Warn of apps whose writes go to another cluster. That is no error: hosts may stand in."""
-    with suppress(CommandError):  # the host is enrolled all the same
+def _doubts(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> Iterator[str]:
+    """Yield why the host may get no requests. These are no errors: a cluster may be yet to come,
+    and a host may stand in for the owner's.
+    """
+    with suppress(CommandError):  # without a directory there is one cluster
+        ids = [each["id"] for each in done(ask(gateway, "GET", CLUSTERS))["clusters"]]
+        if cluster not in ids:
+            yield f"the directory has no cluster {cluster}{did_you_mean(cluster, ids)}"
+            return
         for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
             if (owner := owner_of(gateway, app)) not in (None, cluster):
-                complain(
-                    "smartgw enrol",
-                    f"{owner} owns {app}, so a host of {cluster} only stands in for reads. "
-                    f"Writes need a host with --cluster {owner}.",
+                yield (
+                    f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
+                    f"writes need a host with --cluster {owner}"
                 )
 
 

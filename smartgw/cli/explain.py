@@ -222,7 +222,7 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
         aside = ", set aside for it keeps failing" if attempt["set_aside"] else ""
         yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{aside}"
         if attempt["hosts"]:
-            rows = [("HOST", "ADDRESS", "WEIGHT", "BUSY WITH", "")]
+            rows = [("HOST", "ADDRESS", "WEIGHT", "IN FLIGHT", "")]
             rows += [
                 (
                     host["host_id"],

@@ -34,7 +34,7 @@ from smartgw_hosts.tunnel.tokens import read_join
 
 _T = TypeVar("_T")
 
-HELP = "announce an app that runs here, and prove and relay what gateways send it"
+HELP = "make an app on this machine reachable through the gateways"
 EXAMPLES = """\
 Beside a running demo the app's address is enough. The app is named after this
 folder (or --app), registered and enrolled, and its URL is printed:
@@ -70,8 +70,8 @@ A model at a provider's gets its key from this process, so no gateway has it:
 
 A gRPC server speaks HTTP/2 only: add --http2.
 
-With several clusters, --gateway has writes for apps of another one refused
-(421). Without --tunnel, nothing is with --raw or --http2.
+With --gateway, the host refuses writes for apps that another cluster owns
+(421). With --raw or --http2, it does so only through a --tunnel.
 
 SIGTERM and Ctrl-C end it in order: it leaves the bus, finishes what is in
 flight (20 s) and exits; a second one ends it at once. The file KEY.boot beside
@@ -248,8 +248,10 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
     missing = [f"--{name} (or {_variable(name)})" for name in _NEEDED if not getattr(args, name)]
     demo = _demo(args) if args.to and (missing or args.demo) else None
     if missing and demo is None:
-        others = "; or start a demo, or name its folder with --dir" if args.to else ""
-        args.usage_error(f"needed: {', '.join(missing)}{others}")
+        needed = f"needed: {', '.join(missing)}"
+        if args.to:
+            needed = f"no demo runs here; start one, or name its folder with --dir; else {needed}"
+        args.usage_error(needed)
     member = None if demo is None else _join(args, demo)
     if member is None:
         args.bus = args.bus or _bus_of(args.cluster)

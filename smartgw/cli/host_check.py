@@ -11,6 +11,7 @@ import http.client
 import json
 import os
 import ssl
+import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -19,6 +20,7 @@ from typing import Any
 
 from smartgw.cli import CommandError, join
 from smartgw.cli.endpoint import ApiEndpoint, Unreachable, ask
+from smartgw.cli.layout import report
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import BusAway
@@ -62,9 +64,11 @@ async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> 
                 facts = {"step": step.name, "ok": not step.remedy, "text": step.text}
                 print(json.dumps(facts | {"remedy": step.remedy or None}), flush=True)
             else:
-                print(f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} {step.text}")
+                lines = [f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} {step.text}"]
                 if step.remedy:
-                    print(f"\n{step.remedy.rstrip()}", flush=True)
+                    lines += ["", *step.remedy.rstrip().splitlines()]
+                report(lines, sys.stdout)
+                sys.stdout.flush()
             if step.remedy:
                 return 1
     return 0
@@ -276,7 +280,7 @@ async def check_app(to: Address, *, http2: bool) -> CheckResult:
         return CheckResult("app", fault, TRUST_REMEDY)
     except OSError:
         return CheckResult(
-            "app", f"nothing takes connections at {to}", "start the app, or correct that"
+            "app", f"nothing takes connections at {to}", "start the app, or correct its URL"
         )
     try:
         if http2 and not await speaks_http2(reader, writer.transport):

@@ -70,9 +70,8 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
     if args.cluster is None:
         path = shlex.quote(str(args.path))
         return (
-            "What comes next, for the key of a host, or of a cluster:\n"
-            f"  smartgw enrol ID --app APP --key {path}\n"
-            f"  smartgw keygen --show {path} --cluster ID\n"
+            f"For a host:\n  smartgw enrol ID --app APP --key {path}\n"
+            f"For a cluster:\n  smartgw keygen --show {path} --cluster ID\n"
         )
     return (
         f"In the list of clusters, in the entry of {args.cluster}:\n\n"

@@ -24,6 +24,7 @@ COMMON = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version
 T = TypeVar("T")
 
 _START = re.compile(r" *(?:\d+\. )?")
+_SHORT_ADDRESS = re.compile(r"(?:(?P<host>[a-z0-9.-]{0,80}):)?(?P<port>[0-9]{2,5})")
 _COMMAND = re.compile(r"smartgw |[A-Z_]+=|--")
 
 
@@ -64,7 +65,10 @@ def address(text: str) -> Address:
     try:
         return parse_address(text)
     except AddressRefused as error:
-        raise ValueError(f"{text[:80]!a} {error}") from None
+        meant = ""
+        if short := _SHORT_ADDRESS.fullmatch(text):
+            meant = f"; did you mean http://{short['host'] or '127.0.0.1'}:{short['port']}?"
+        raise ValueError(f"{text[:80]!a} {error}{meant}") from None
 
 
 def app_address(text: str) -> Address:

@@ -12,7 +12,9 @@ def nearest(text: str, names: Iterable[str]) -> str | None:
     folded = {name.casefold(): name for name in names}
     if (same := _SYNONYMS.get(text)) in folded:
         return same
-    found = difflib.get_close_matches(text.casefold(), folded, n=1, cutoff=0.65)
+    found = difflib.get_close_matches(text.casefold(), folded, cutoff=0.65)
+    # Swapped letters are the likeliest slip: `esat` is as similar to `west` as to `east`.
+    found.sort(key=lambda name: sorted(name) != sorted(text.casefold()))
     return folded[found[0]] if found else None
 
 

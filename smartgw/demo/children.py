@@ -119,14 +119,22 @@ class Child:
         """Start the same child again with the same log."""
         return Child(self.name, self._command, self.log, self._guard, self._env)
 
-    def report(self) -> str:
-        """Return how the child ended, with the end of its log."""
+    def killed(self) -> bool:
+        """Return whether the child has ended by SIGKILL."""
+        return self._code == -signal.SIGKILL
+
+    def ending(self) -> str:
+        """Return how the child ended."""
         code = self._code or 0
         how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
+        return f"{self.name} {how}"
+
+    def report(self) -> str:
+        """Return how the child ended, with the end of its log."""
         lines = tail(self.log)
         if not lines:
-            return f"{self.name} {how}; its log is empty ({self.log})"
-        return f"{self.name} {how}; the end of {self.log}:\n{lines}"
+            return f"{self.ending()}; its log is empty ({self.log})"
+        return f"{self.ending()}; the end of {self.log}:\n{lines}"
 
     def signal(self, number: signal.Signals) -> None:
         if not self.ended():

@@ -21,12 +21,12 @@ def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str)
     """
     first, *others = facts["clusters"]
     ports = ", ".join(f"{cluster['id']} at {_port(cluster)}" for cluster in others)
-    yield f"Open ({ports} serve them too)" if others else "Open"
+    yield f"Open these at {first['id']} (or {ports})" if others else "Open"
     for app in facts["apps"]:
         yield f"  {_origin(app['hostname'], first)}/"
     near = where.removeprefix(" --dir ") or ".demo"
     secure = _origin(facts["apps"][0]["hostname"], first, "https")
-    yield f"  {secure}/ once `sh {near}/trust.sh` was run"
+    yield f"  {secure}/ (first run: sh {near}/trust.sh)"
     yield f"  or curl --cacert {near}/ca.pem {secure}/"
     yield ""
     yield "To try"
@@ -43,11 +43,11 @@ def _first_steps(facts: Facts, command: str, where: str) -> Lines:
     owner = _cluster(facts, app["owner"])
     asked = next((cluster for cluster in facts["clusters"] if cluster is not owner), owner)
     return [
-        (f"curl {_origin(app['hostname'], first)}/echo", "what it was sent"),
-        (f"curl -X POST {_origin(app['hostname'], asked)}/counter", f"{owner['id']} counts"),
-        (f"{command} page{where}", "look; or: status"),
-        (f"{command} explain {app['hostname']}{where}", "what, and why"),
-        (f"{command} apps suspend {app['app_id']}{where}", "503; then: resume"),
+        (f"curl {_origin(app['hostname'], first)}/echo", "the request"),
+        (f"curl -X POST {_origin(app['hostname'], asked)}/counter", f"goes to {owner['id']}"),
+        (f"{command} page{where}", "status page"),
+        (f"{command} explain {app['hostname']}{where}", "how it is routed"),
+        (f"{command} apps suspend {app['app_id']}{where}", "undo: resume"),
         (f"{command} host http://127.0.0.1:3000{where}", "your app joins"),
     ]
 
@@ -59,13 +59,16 @@ def _failover(facts: Facts, pid: int) -> Iterator[str]:
     other = next(cluster for cluster in facts["clusters"] if cluster is not owner)
     pids = owner["pids"]
     hosts = " ".join(map(str, pids["hosts"].values()))
-    yield f"To break: {owner['id']} owns {app['app_id']}, stop a part, ask {other['id']}"
+    yield (
+        f"To break: {owner['id']} owns {app['app_id']}. "
+        f"Stop a part of {owner['id']}, then ask {other['id']}"
+    )
     yield from _table(
         [
-            (f"kill -9 {pids['gateway'][0]}", f"{owner['id']} has no gateway"),
-            (f"kill -9 {hosts}", "or: no hosts"),
-            (f"kill -9 {pids['nats']}", "or: no bus"),
-            (f"curl -i {_origin(app['hostname'], other)}/echo", "x-failover-cluster"),
+            (f"kill -9 {pids['gateway'][0]}", "its gateway"),
+            (f"kill -9 {hosts}", "or its hosts"),
+            (f"kill -9 {pids['nats']}", "or its bus server"),
+            (f"curl -i {_origin(app['hostname'], other)}/echo", "see x-failover-cluster"),
             (f"kill -USR1 {pid}", "starts it again"),
         ]
     )

@@ -204,7 +204,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         WARNING,
         "{lost} of {all} hosts of {cluster} are lost: {hosts} ({why}).",
         "{effect}",
-        "On their machines{at}: systemctl status 'smartgw-host@*'",
+        "On their machines{at}: {next}",
     ),
     ProblemId.HOSTS_RESTORED: _Text(
         INFO,

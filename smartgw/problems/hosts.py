@@ -245,6 +245,9 @@ class HostWatch:
                 "hosts": _names(group),
                 "at": f" ({named(addresses)})" if addresses else "",
                 "why": ", ".join(reasons),
+                "next": "start the app; the host itself runs."
+                if reason == "app_unreachable"
+                else "systemctl status 'smartgw-host@*'",
             }
             yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, apps=apps)
 

@@ -166,7 +166,7 @@ class Explanation:
         if reason is not None:
             self._refuse("admit", reason)
             return
-        self._say("admit", "there is room")
+        self._say("admit", "the gateway is not overloaded")
         reason = filters.choose(exchange)
         if reason is not None:
             self._refuse("route", reason, exchange.detail)
@@ -354,8 +354,8 @@ class Explanation:
                     break
                 attempts.append(self._at(following.place, following.cluster, local))
                 first = Outcome.REFUSED
-        whose = f"{owner}'s" if owner is not None else "ours" if owned else "every cluster's"
-        self._say("plan", f"the app is {whose} to serve" if view.peers else "there is one cluster")
+        whose = f"{owner or 'this cluster'} owns the app" if owned else "any cluster may serve it"
+        self._say("plan", whose if view.peers else "there is one cluster")
         if not attempts:
             self._refuse("attempt", Reason.NO_UPSTREAM)
             return

@@ -289,10 +289,10 @@ def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path)
             facts = demo.ready().facts()
             used = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
             assert used != str(wanted)
-            assert demo.lines[0] == f"{wanted} is taken: using {used}\n"
+            assert demo.lines[0].startswith(f"Ports are taken: using {used} for {wanted}")
             os.kill(facts["clusters"][0]["pids"]["nats"], signal.SIGKILL)
             wait_until(lambda: "east-nats" in demo.process.errors)
             demo.process.send_signal(signal.SIGINT)
             _, errors = demo.process.communicate(timeout=PATIENCE)
-    assert "east-nats was ended by SIGKILL; the end of" in errors
-    assert "Server is ready" in errors
+    again = f"to start it again: kill -USR1 {demo.process.pid}"
+    assert errors == f"east-nats was ended by SIGKILL; {again}\n"

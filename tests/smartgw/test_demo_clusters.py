@@ -106,18 +106,22 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
     assert all(cluster in say("status") for cluster in IDS)
 
 
-@pytest.mark.parametrize("cluster", ["east", "west"])
-def test_enrol_warns_of_a_cluster_that_gets_no_writes(
-    demo: Demo, cluster: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(
+    ("cluster", "warning"),
+    [
+        ("west", ""),
+        ("east", "west owns shop, so a host of east only stands in for reads"),
+        ("esat", "the directory has no cluster esat; did you mean east?"),
+    ],
+)
+def test_enrol_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_path: Path) -> None:
     """4.2, 12.4: a host outside the owner answers GET and never sees a POST."""
     key = str(tmp_path / "host.seed")
     assert run("keygen", key)[0] == 0
     words = ("enrol", "shop-9", "--app=shop", "--app=shop-*", "--key", key, "--cluster", cluster)
     code, _, errors = run(*words, "--dir", str(demo.folder))
-    warning = "smartgw enrol: west owns shop, so a host of east only stands in for reads. "
-    warning += "Writes need a host with --cluster west.\n"
-    assert (code, errors) == (0, warning if cluster == "east" else "")
+    assert (code, len(errors.splitlines())) == (0, bool(warning))
+    assert warning in errors
 
 
 def test_one_counter_whoever_is_asked(demo: Demo) -> None:

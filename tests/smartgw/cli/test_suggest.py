@@ -21,6 +21,11 @@ def test_the_nearest_name(typed: str, meant: str | None) -> None:
     assert did_you_mean(typed, APPS) == ("" if meant is None else f"; did you mean {meant}?")
 
 
+def test_swapped_letters_come_first() -> None:
+    """12.4: of two names that are equally similar, that with the same letters was meant."""
+    assert nearest("esat-1", ("west-1", "east-1")) == "east-1"
+
+
 def test_nothing_to_choose_from() -> None:
     """12.4: where nothing is known, nothing is suggested."""
     assert did_you_mean("shop", ()) == ""

@@ -9,14 +9,14 @@ from smartgw.demo.introduction import introduction
 
 
 def facts(clusters: int) -> dict[str, Any]:
-    """The content of a demo.json with pids as long as Linux makes them."""
+    """The content of a demo.json with ports and pids as long as Linux makes them."""
     ids = ("east", "north", "west")[:clusters]
     return {
         "clusters": [
             {
                 "id": cluster_id,
-                "http": f"127.0.0.1:{8080 + place}",
-                "https": f"127.0.0.1:{8443 + place}",
+                "http": f"127.0.0.1:{48080 + place}",
+                "https": f"127.0.0.1:{48443 + place}",
                 "pids": {
                     "gateway": [4194301],
                     "nats": 4194302,

@@ -120,6 +120,7 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
     ("reason", "following"),
     [
         ("left", "On its machine: systemctl start smartgw-host@h0"),
+        ("app_unreachable", "On their machines: start the app; the host itself runs."),
         ("tunnels_lost", "On their machines: systemctl status 'smartgw-host@*'"),
     ],
 )

@@ -39,6 +39,7 @@ LOST = PartFault(
         "why": "timeout",
         "effect": "",
         "at": "",
+        "next": "",
     },
     Subject(SubjectKind.CLUSTER, "east"),
     apps={SHOP.name},
