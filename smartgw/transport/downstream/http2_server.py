@@ -364,7 +364,8 @@ class Http2Stream(TimedDownstream):
             self._connection.finished -= self._part
         else:
             self._forget()
-        self._relay = None
+        # Both refer to this stream. That cycle would keep the connection and its unsent data.
+        self._relay = self._bodiless = None
         if relay is not None:
             relay.connection_lost(None)
         elif exchange is not None and not exchange.over:

@@ -526,7 +526,9 @@ def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, take
 
 
 def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: 19 MiB of each waited for the garbage collector, in cycles of streams and of relays."""
+    """3.12: 19 MiB of each waited for the garbage collector, in cycles of blocked streams, of
+    relays and of requests that have not ended.
+    """
 
     def behaviour(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/":
@@ -542,6 +544,7 @@ def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host:
     for _ in range(4):
         with Http2Client(gateway, host.hostname, reads=False) as client:
             client.request("/socket", "CONNECT", *fields, end=False)
+            client.request("/", "POST", ("content-length", "0"), end=False)
             assert hoard(client, 0)
             assert client.streams[1].status == 200
         wait_until(lambda: not counted(gateway, "smartgw_connections"))
