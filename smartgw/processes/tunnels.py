@@ -93,6 +93,7 @@ class _Accepted:
     def dismissed(self) -> None:
         """Record the end of the tunnel."""
         counters, tunnel = self.handler.counters, self.tunnel
+        self.tunnel = None  # in that cycle its unsent data would wait for the collector
         counters.tunnels -= 1
         counters.upstream_connections -= 1
         how = TunnelEnd.LOST if tunnel is None else tunnel.end

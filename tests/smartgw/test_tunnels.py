@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -292,3 +294,37 @@ def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gatewa
             ended.set()
             client.until(lambda: client.streams[number].status)
         wait_until(lambda: not connections())
+
+
+TELLING_GARBAGE = """
+import gc, runpy, signal
+
+def tell(*_):
+    gc.collect()
+    print("garbage:", *{type(one).__name__ for one in gc.garbage}, "and no more", flush=True)
+
+gc.set_debug(gc.DEBUG_SAVEALL)
+signal.signal(signal.SIGRTMIN, tell)
+runpy.run_module("smartgw", run_name="__main__")
+"""
+
+
+class TellingGarbage(Gateway):
+    """At SIGRTMIN it logs the classes of all objects that only the garbage collector frees."""
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-c", TELLING_GARBAGE, "serve", "--config", str(self.config)]
+
+
+def test_an_ended_tunnel_is_freed_at_once(cluster: Cluster) -> None:
+    """3.11: the unsent uploads of all its streams waited for the garbage collector."""
+    (gateway,) = cluster.start(TellingGarbage(cluster))
+    try:
+        with tunnelled(cluster, gateway) as host:
+            assert gateway.ask(host.hostname).status == 200
+        wait_until(lambda: b"\nsmartgw_tunnels 0\n" in gateway.internal("/metrics")[1])
+        os.kill(gateway.pid, signal.SIGRTMIN)
+        wait_until(lambda: "and no more" in gateway.log())
+        assert "TunnelClient" not in gateway.log()
+    finally:
+        gateway.stop()
