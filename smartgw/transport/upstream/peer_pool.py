@@ -160,11 +160,14 @@ class PeerPool(ExchangePool):
         try:
             return await self.pools.dialler.dial_gateway(gate.gateway, tls, opening, opening)
         except ConnectFailed as failed:
-            busy = failed.dropped or (failed.silent and gate.heard > heard)
+            if gate.heard > heard:
+                busy = failed.dropped or failed.silent
+            else:
+                # A single request gains nothing by a smaller window, and its failover would wait.
+                busy = failed.dropped and len(self.waiting) > 1
             if prove or tls is None or gate.failing or not busy:
                 raise
-            # A single request gains nothing by a smaller window, and its failover would wait.
-            if len(self.waiting) < 2 or not gate.window.back_off(began, time.monotonic()):
+            if not gate.window.back_off(began, time.monotonic()):
                 raise
             self.count_failure(failed.verdict)
             raise ConnectFailed(_BUSY) from None

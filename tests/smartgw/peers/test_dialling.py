@@ -168,6 +168,21 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
     assert (len(pools.failed), pools.asked.total()) == (1, 1)
 
 
+async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
+    """4.5: connections that became free have served the burst, and its handshakes are left over."""
+    pools: Any = Pools()
+    _, link = linked(pools, DROPPING, scheme="https")
+    burst = [Waiting() for _ in range(FIRST_DIALS)]
+    for exchange in burst:
+        link.take(exchange)
+    await asyncio.sleep(0)
+    link.endpoints[0].heard = pools.loop.time()
+    for exchange in burst:
+        link.withdraw(exchange)
+    await asyncio.gather(*pools.tasks)
+    assert not link.doubts_all()
+
+
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
     """4.5: those that began together count as one. A gateway that loses a single one has failed."""
     window = DialWindow()
