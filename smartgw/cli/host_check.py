@@ -278,6 +278,9 @@ async def check_app(to: Address, *, http2: bool) -> CheckResult:
     except ssl.SSLCertVerificationError as error:
         fault = f"{to} has no valid certificate ({error.verify_message})"
         return CheckResult("app", fault, TRUST_REMEDY)
+    except ssl.SSLError as error:
+        fault = f"the TLS handshake with {to} fails ({error.reason})"
+        return CheckResult("app", fault, f"if the app has no TLS, name http://{to.authority}")
     except OSError:
         return CheckResult(
             "app", f"nothing takes connections at {to}", "start the app, or correct its URL"

@@ -12,7 +12,7 @@ from smartgw_hosts.protocol import enrolment
 from tests.gateway import Cluster, seed_file, wait_until
 from tests.programs import SMARTGW, Program
 from tests.servers import Nats, free_port
-from tests.upstreams import Upstream, serve
+from tests.upstreams import Connection, Upstream, serve
 
 STEPS = ["app", "key", "port", "bus", "announced", "enrolled", "challenged", "owner"]
 
@@ -95,6 +95,21 @@ def test_the_first_that_fails_has_a_remedy(
     code, steps, text = check(capsys, [*given.argv(), "--http2"])
     assert (code, steps) == (1, ["app"])
     assert "does not answer by HTTP/2" in text
+
+
+def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
+    """17.31: the app runs, so to start it is no remedy."""
+    plain = Upstream(refuse_tls)
+    code, steps, text = check(capsys, given.argv(to=f"https://127.0.0.1:{plain.port}"))
+    plain.close()
+    assert (code, steps) == (1, ["app"])
+    assert f"http://127.0.0.1:{plain.port}" in text
+
+
+def refuse_tls(connection: Connection) -> None:
+    """Answer a TLS handshake as a server of plain HTTP does."""
+    connection.more()
+    connection.reply(b"", "400 Bad Request")
 
 
 def test_a_bus_that_permits_nothing(given: Given, capsys: pytest.CaptureFixture[str]) -> None:
