@@ -76,6 +76,11 @@ def missing() -> str | None:
     """Return what the system lacks for compiling, and the remedy."""
     if sys.platform != "linux":
         return "only Linux is supported"
+    for variable in ("CC", "CPPFLAGS", "CFLAGS", "LDFLAGS"):
+        try:
+            _given(variable)
+        except ValueError as error:
+            return f"{variable} cannot be read ({error}); quote it as for a shell"
     if shutil.which(_cc()[0]) is None:
         return "no C compiler is there; on Debian and Ubuntu: apt-get install -y gcc"
     header = Path(sysconfig.get_path("include")) / "Python.h"

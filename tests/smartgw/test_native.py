@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from smartgw import native
+from smartgw.installation import compiler
 from tests.gateway import Cluster
 
 needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler is here")
@@ -25,6 +26,16 @@ def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         check=False,
         env={**os.environ, **env},
     )
+
+
+@pytest.mark.parametrize("variable", ["CC", "LDFLAGS"])
+def test_a_variable_with_an_open_quote_is_named(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """12.6: before any work, and without a traceback."""
+    monkeypatch.setenv(variable, "-DNAME=it's")
+    with pytest.raises(compiler.CompileError, match=f"{variable} cannot be read"):
+        compiler.build(tmp_path / "out")
 
 
 def test_every_module_that_is_compiled_is_there() -> None:
