@@ -72,8 +72,9 @@ class LoginServices:
         try:
             async with asyncio.timeout(_SECONDS):
                 result = await self._get(asked)
-        except (TimeoutError, aiohttp.ClientError, OSError, ValueError):
-            pass
+        except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
+            # aiohttp keeps it in a cycle, and by this frame the client's connection too.
+            error.__traceback__ = None
         finally:
             self._asked[app] -= 1
             if not self._asked[app]:
