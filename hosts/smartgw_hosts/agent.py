@@ -21,7 +21,7 @@ from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
-from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
@@ -87,7 +87,7 @@ class HostAgent:
         self._old_addresses: dict[str, float] = {}
         self._description = messages.Description(
             address=_checked_address(address),
-            apps=_checked_apps(apps),
+            apps=check_app_ids(apps),
             key=identity.public_key,
             weight=weight,
             region=region,
@@ -152,7 +152,7 @@ class HostAgent:
         after = replace(
             before,
             address=before.address if address is None else _checked_address(address),
-            apps=before.apps if apps is None else _checked_apps(apps),
+            apps=before.apps if apps is None else check_app_ids(apps),
             ready=before.ready if ready is None else ready,
         )
         self._description = after
@@ -269,7 +269,3 @@ class HostAgent:
 
 def _checked_address(address: str) -> str:
     return str(parse_address(address))
-
-
-def _checked_apps(apps: Iterable[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(check_app_id(app) for app in apps))

@@ -204,6 +204,7 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         ({"weight": 0}, "weight"),
         ({"region": "é" * 40}, "region"),
         ({"bus_servers": []}, "bus"),
+        ({"apps": "shop"}, "must be a list"),
     ],
 )
 def test_refuses_what_no_gateway_takes(change: dict[str, object], fault: str) -> None:

@@ -4,6 +4,7 @@ A valid id is safe in a NATS subject, a log line and a file name. Ids are never 
 """
 
 import re
+from collections.abc import Iterable
 
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 """Cluster, host and gateway ids ("Ids" of the contract)."""
@@ -32,6 +33,13 @@ def check_id(what: str, value: object) -> str:
 def check_app_id(value: object) -> str:
     """Return `value` if it is a valid app id. Raises ValueError."""
     return check_text("app id", value)
+
+
+def check_app_ids(values: Iterable[str]) -> tuple[str, ...]:
+    """Return valid app ids, each once. Raises ValueError, also for a single string."""
+    if isinstance(values, str):
+        raise ValueError(f"apps {shown(values)}: must be a list of app ids, even for one app")
+    return tuple(dict.fromkeys(map(check_app_id, values)))
 
 
 def check_text(what: str, value: object) -> str:

@@ -16,7 +16,7 @@ from smartgw_hosts.boot import last_boot, next_boot
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.sidecar.deployments import pool_for
@@ -102,7 +102,7 @@ class TunnelAgent:
         self._token = token
         self._boot_file = boot_file
         self._boot = self._sequence = self._version = self._turn = 0
-        served = tuple(dict.fromkeys(map(check_app_id, apps)))
+        served = check_app_ids(apps)
         address, key = str(self._gateways[0]), identity.public_key
         self._description = Description(address, served, key, weight, region, version, http2=http2)
         # What no gateway would accept is refused here, not later.
