@@ -61,8 +61,7 @@ class RootOf(Model):
     root_of: str | None = Field(
         None,
         max_length=253,
-        description="A hostname: `roots` has the root that signs for it, not those of the base "
-        "domains.",
+        description="With a hostname, `roots` has only the root that signs for it.",
         examples=["shop.localhost"],
     )
 

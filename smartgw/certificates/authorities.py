@@ -104,7 +104,7 @@ class Authorities:
     def roots(self, name: str | None) -> dict[str, str]:
         """Return private root certificates in PEM, by their domain.
 
-        That which signs for the hostname `name`, or without one those of the base domains.
+        With a hostname, return only the root that signs for it. Else those of the base domains.
         """
         found = {}
         for domain in self._settings().base_domains if name is None else [self._domain_of(name)]:

@@ -76,6 +76,8 @@ def run(args: argparse.Namespace) -> int:
     found = done(ask_any(gateways, "GET", path)[1])
     if args.action == "show":
         found = _one(found["certificates"], args.name)
+    elif args.action == "root" and args.name and not found["roots"]:
+        raise CommandError(f"no root of your own signs for {args.name}; see: smartgw certs")
     tell(found, _lines(args.action, found), as_json=args.json)
     return 0
 
@@ -96,7 +98,8 @@ def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
     match action:
         case "root":
             if not found["roots"]:
-                raise CommandError('there is none; write authorities = ["local"] under [certs]')
+                remedy = 'write authorities = ["local"] under [certs], or name a HOSTNAME'
+                raise CommandError(f"the base domains have none; {remedy}")
             yield from "".join(found["roots"].values()).splitlines()
         case "account":
             yield from map("  ".join, sorted(found["accounts"].items()))

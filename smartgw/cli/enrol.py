@@ -127,8 +127,7 @@ def run(args: argparse.Namespace) -> int:
         gateway, answer = ask_any(gateways, "PUT", path, wanted)
         said = done(answer, (200, 201))
         text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
-        for doubt in _doubts(gateway, cluster, said["apps"]):
-            complain("smartgw enrol", doubt)
+        _doubt(gateway, cluster, said["apps"])
     tell(said, [text], as_json=args.json)
     return 0
 
@@ -158,7 +157,9 @@ def _token(args: argparse.Namespace) -> int:
         "prefix": args.prefix or "",
         "ephemeral": args.ephemeral,
     }
-    said = done(ask_any(gateways, "PUT", path + token_id, wanted)[1], (201,))
+    gateway, answer = ask_any(gateways, "PUT", path + token_id, wanted)
+    said = done(answer, (201,))
+    _doubt(gateway, cluster, args.apps)
     pin = None if said["pin"] is None else PublicKey.parse(said["pin"])
     joining = JoinString(args.url or said["url"], pin, text, tuple(args.apps), args.prefix or "")
     lines = [
@@ -173,21 +174,25 @@ def _token(args: argparse.Namespace) -> int:
     return 0
 
 
-def _doubts(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> Iterator[str]:
-    """Yield why the host may get no requests. These are no errors: a cluster may be yet to come,
-    and a host may stand in for the owner's.
+def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
+    """Warn if a host may get no requests.
+
+    That is no error: a cluster may be yet to come, and a host may stand in for the owner's.
     """
     with suppress(CommandError):  # without a directory there is one cluster
-        ids = [each["id"] for each in done(ask(gateway, "GET", CLUSTERS))["clusters"]]
+        directory = done(ask(gateway, "GET", CLUSTERS))
+        ids = [each["id"] for each in directory["clusters"]]
         if cluster not in ids:
-            yield f"the directory has no cluster {cluster}{did_you_mean(cluster, ids)}"
-            return
-        for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
-            if (owner := owner_of(gateway, app)) not in (None, cluster):
-                yield (
-                    f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
-                    f"writes need a host with --cluster {owner}"
-                )
+            meant = did_you_mean(cluster, ids)
+            complain("smartgw enrol", f"the directory has no cluster {cluster}{meant}")
+        elif directory["affinity"]:
+            for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
+                if (owner := owner_of(gateway, app)) not in (None, cluster):
+                    complain(
+                        "smartgw enrol",
+                        f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
+                        f"writes need a host with --cluster {owner}",
+                    )
 
 
 def _own_cluster(gateways: Sequence[ApiEndpoint]) -> str:

@@ -181,7 +181,8 @@ async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None
     app = ascii(member.apps[0])[1:-1]
     facts = {"app_id": member.apps[0], "host_id": member.host_id, "urls": member.urls}
     if not member.urls:
-        _log.warning("%s has no hostname; give it one: smartgw apps set %s --label NAME", app, app)
+        remedy = f"smartgw apps set {app} --label NAME"
+        _log.warning("%s has no hostname; give it one: %s", app, remedy, extra={"copy": remedy})
         return
     with suppress(BrokenPipeError):  # whoever does not read it is served all the same
         print(json.dumps(facts) if as_json else member.urls[0], flush=True)
@@ -249,8 +250,11 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
     demo = _demo(args) if args.to and (missing or args.demo) else None
     if missing and demo is None:
         needed = f"needed: {', '.join(missing)}"
-        if args.to:
+        if args.to and args.cluster is None:
             needed = f"no demo runs here; start one, or name its folder with --dir; else {needed}"
+        elif args.to and (other := join.find()):
+            ids = ", ".join(one.cluster_id for one in other.clusters)
+            needed += f"; or name a cluster of the demo: {ids}"
         args.usage_error(needed)
     member = None if demo is None else _join(args, demo)
     if member is None:

@@ -13,14 +13,14 @@ import os
 import ssl
 import sys
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass
 from typing import Any
 
 from smartgw.cli import CommandError, join
 from smartgw.cli.endpoint import ApiEndpoint, Unreachable, ask
-from smartgw.cli.layout import report
+from smartgw.cli.layout import beside, folded, width
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import BusAway
@@ -64,14 +64,23 @@ async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> 
                 facts = {"step": step.name, "ok": not step.remedy, "text": step.text}
                 print(json.dumps(facts | {"remedy": step.remedy or None}), flush=True)
             else:
-                lines = [f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} {step.text}"]
-                if step.remedy:
-                    lines += ["", *step.remedy.rstrip().splitlines()]
-                report(lines, sys.stdout)
-                sys.stdout.flush()
+                print("\n".join(_lines(step)), flush=True)
             if step.remedy:
                 return 1
     return 0
+
+
+def _lines(step: CheckResult) -> Iterator[str]:
+    """Yield a step and its remedy. A terminal gets them wrapped, but for an entry to copy."""
+    head = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
+    columns = width() if sys.stdout.isatty() else sys.maxsize
+    yield from beside(head, step.text, columns)
+    if step.remedy:
+        advice, _, entry = step.remedy.rstrip().partition("\n\n")
+        yield ""
+        for line in advice.splitlines():
+            yield from folded(line, columns)
+        yield from ("", entry) if entry else ()
 
 
 class _Check:

@@ -17,10 +17,10 @@ _KEPT = 12
 _SHORT = 4
 
 
-def width() -> int:
-    """Return the number of columns for a line on stdout."""
+def width(file: TextIO | None = None) -> int:
+    """Return the number of columns for a line of a file, by default stdout."""
     try:
-        return max(WIDTH, os.get_terminal_size(sys.stdout.fileno()).columns)
+        return max(WIDTH, os.get_terminal_size((file or sys.stdout).fileno()).columns)
     except (OSError, ValueError):
         return WIDTH
 

@@ -11,6 +11,7 @@ import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
@@ -67,7 +68,10 @@ def address(text: str) -> Address:
     except AddressRefused as error:
         meant = ""
         if short := _SHORT_ADDRESS.fullmatch(text):
-            meant = f"; did you mean http://{short['host'] or '127.0.0.1'}:{short['port']}?"
+            scheme = "https" if short["port"].endswith("443") else "http"
+            with suppress(AddressRefused):
+                whole = parse_address(f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}")
+                meant = f"; did you mean {whole}?"
         raise ValueError(f"{text[:80]!a} {error}{meant}") from None
 
 

@@ -54,7 +54,7 @@ class _WrappedLines(_Lines):
     default_time_format, default_msec_format = "%H:%M:%S", None
 
     def wrap(self, line: str) -> list[str]:
-        return folded(line, width())
+        return folded(line, width(sys.stderr))
 
 
 def log_to_stderr(level: str, *, as_json: bool) -> None:

@@ -67,7 +67,7 @@ def _failover(facts: Facts, pid: int) -> Iterator[str]:
         [
             (f"kill -9 {pids['gateway'][0]}", "its gateway"),
             (f"kill -9 {hosts}", "or its hosts"),
-            (f"kill -9 {pids['nats']}", "or its bus server"),
+            (f"kill -9 {pids['nats']}", "or its bus: harmless"),
             (f"curl -i {_origin(app['hostname'], other)}/echo", "see x-failover-cluster"),
             (f"kill -USR1 {pid}", "starts it again"),
         ]

@@ -354,7 +354,7 @@ class Explanation:
                     break
                 attempts.append(self._at(following.place, following.cluster, local))
                 first = Outcome.REFUSED
-        whose = f"{owner or 'this cluster'} owns the app" if owned else "any cluster may serve it"
+        whose = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
         self._say("plan", whose if view.peers else "there is one cluster")
         if not attempts:
             self._refuse("attempt", Reason.NO_UPSTREAM)

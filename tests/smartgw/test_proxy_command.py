@@ -3,10 +3,12 @@
 import contextlib
 import os
 import shlex
+import shutil
 import signal
 import socket
 import ssl
 import subprocess
+import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -19,7 +21,7 @@ from smartgw.cli.proxy_files import plan_site
 from tests.demos import is_open
 from tests.gateway import wait_until
 from tests.pebble import Pebble
-from tests.programs import SMARTGW, Program
+from tests.programs import SMARTGW, Program, run
 from tests.resolvers import Resolver
 from tests.servers import PATIENCE, free_port
 from tests.tls import TlsDownstream
@@ -117,14 +119,29 @@ def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: Path) -> None:
     """17.32: curl refuses a certificate of the gateway's own authority, until it has the root."""
-    site = ["proxy", "--from", "shop.localhost", "--to", machine.app.address]
+    site = [
+        "proxy",
+        "--from",
+        "shop.localhost",
+        "--to",
+        machine.app.address,
+        "--save",
+        str(tmp_path),
+    ]
     ports = ["--http-port", str(machine.http), "--https-port", str(machine.https)]
     with machine.run([*SMARTGW, *site, *ports], tmp_path) as process:
         wait_until(lambda: process.errors.endswith(f":{machine.https}/\n"))
         curl = shlex.split(process.errors.splitlines()[-1])
-        subprocess.run([*curl, "-fsS"], check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+        curl += ["-fsS", "--resolve", f"shop.localhost:{machine.https}:127.0.0.1"]
+        subprocess.run(curl, check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+        settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
+        root = "certs", "root", "--endpoint", settings["listen"]["internal"]
+        assert run(*root, "shop.localhost")[1] == (tmp_path / "root.pem").read_text()
+        assert "no root of your own signs for shpo.localhost" in run(*root, "shpo.localhost")[2]
+        assert "two labels" in run(*root, "no name")[2]
         _end(process)
 
 

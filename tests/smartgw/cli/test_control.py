@@ -365,7 +365,7 @@ async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
         **REFUSED,
         **{"outcome": "forwarded", "status": None, "reason": None},
         "cors": {"origin": "https://a.example", "allowed": False},
-        "steps": [{"step": "plan", "result": "west owns the app"}],
+        "steps": [{"step": "plan", "result": "west serves the app"}],
         "attempts": [
             {
                 **{"place": "owner", "cluster": "west", "set_aside": True},

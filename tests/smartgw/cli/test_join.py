@@ -280,6 +280,17 @@ def test_a_demo_is_shown_its_own_token_only(
     assert not any(b"of-production" in request for request in got)
 
 
+def test_a_cluster_that_the_demo_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """17.30: it is a real cluster, which needs more options, or a slip."""
+    monkeypatch.chdir(tmp_path)
+    planted(tmp_path, "127.0.0.1:9").chmod(0o600)
+    with pytest.raises(SystemExit):
+        main(["host", "http://127.0.0.1:3000", "--cluster", "esat"])
+    assert capsys.readouterr().err.endswith("; or name a cluster of the demo: east\n")
+
+
 def test_without_a_demo_it_says_what_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
