@@ -17,29 +17,11 @@ from tests.dns_checks import SECONDARIES
 from tests.release_checks import RELEASES
 from tests.rollout_checks import ROLLOUTS
 from tests.route_checks import ROUTES
+from tests.start_checks import START
 from tests.tunnel_checks import TUNNELS
 
 CHECKS = (
-    Check("suite", "The whole test suite is green, beside other work too.", pytest()),
-    Check(
-        "long",
-        "What the suite leaves out because it takes long, mostly under load.",
-        pytest("-m", "long", "tests"),
-    ),
-    Check(
-        "demo",
-        "`smartgw demo` serves its apps by verified hosts and leaves no process, killed or not.",
-        pytest("tests/smartgw/test_demo.py", "tests/smartgw/demo"),
-    ),
-    Check(
-        "demo-ready", "The demo is READY in under 5 s, also after an earlier one.", drill("ready")
-    ),
-    Check(
-        "compile-cost",
-        "`smartgw compile` takes at most a quarter of the CPU time and memory of commit 9c40375, "
-        "and has at least nine tenths of its gain. Needs wrk and nginx.",
-        drill("compile_cost"),
-    ),
+    *START,
     Check(
         "discovery",
         "Every bad bus message, key and address of the case files is refused for its reason.",
