@@ -9,7 +9,7 @@
 #   docker compose up -d
 #   curl -H 'Host: shop.smart-app.example' http://127.0.0.1:8080/
 #
-# Not run where this was written: there was no Docker engine. Checked there (tests/test_infra.py):
+# Not run where this was written: there was no Docker engine. Checked there (tests/e2e/project/test_infra.py):
 # that `smartgw` accepts the commands and the gateway's settings, and that the files exist which
 # are named; and once, by hand, that a YAML parser reads it. The bus has no accounts here
 # because nobody else is on its network; infra/nats/nats.conf shows how it is closed.

@@ -43,7 +43,7 @@ from tests.bench.ours import put_rules
 from tests.bench.proxies import PLUGGED, PROXIES, WHEELS, Missing, program
 from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.stats import Row
-from tests.servers import Valkey
+from tests.support.servers import Valkey
 
 FULL = Pace(rounds=7, seconds=2, patience=2.5)
 QUICK = Pace(rounds=3, seconds=1, patience=0.2)

@@ -12,7 +12,7 @@ from tests.bench.ours import RULES, with_settings
 from tests.bench.proxies import Proxy
 from tests.bench.rig import Running
 from tests.bench.site import Launch, Site
-from tests.smartgw.api import issuing
+from tests.support.api import issuer as issuing
 
 _KEYS = {"callers": ["keys"]}
 _METERED = {**_KEYS, "budget": {"app": 1_000_000_000, "caller": 1_000_000_000}}

@@ -22,7 +22,7 @@ from tests.bench.load import LoadFailed
 from tests.bench.measure import Pace, say
 from tests.bench.rig import Cores, on_core
 from tests.bench.stats import Row, Sample
-from tests.dns_servers import Authoritative, Bind, Knot, Nsd, Pdns, system
+from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns, system
 
 _CLIENTS, _OUTSTANDING = 8, 100
 _APPS = 100

@@ -37,7 +37,7 @@ from tests.bench.measure import Pace, Turn
 from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig, Running, on_core
 from tests.bench.stats import Row
-from tests.servers import Valkey
+from tests.support.servers import Valkey
 
 CASE = "get-1k-c32"
 _APPS = 30

@@ -17,7 +17,7 @@ from smartgw_hosts.ownership.formula import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
-from tests.gateway import toml, wait_until
+from tests.support.gateway import toml, wait_until
 
 Sections = Mapping[str, Mapping[str, object]]
 

@@ -18,7 +18,7 @@ from tests.bench.envoy import bootstrap
 from tests.bench.ours import earlier, forwarding, smartgw, with_plugins
 from tests.bench.site import Launch, Site, write_certificate
 from tests.bench.together import together
-from tests.servers import find_binary
+from tests.support.servers import find_binary
 
 CONNECTIONS = 16_384
 KEPT = 512  # idle connections to the upstream

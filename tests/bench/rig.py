@@ -37,7 +37,7 @@ from tests.bench.load import OWN_OPENSSL, ROOT
 from tests.bench.proxies import Missing, Proxy, nginx_command, wheel_program
 from tests.bench.signer import Announced, CrowdPlan
 from tests.bench.site import Site, write_certificate
-from tests.gateway import toml
+from tests.support.gateway import toml
 
 READY_SECONDS = 60.0
 CROWD_SECONDS = 600.0

@@ -1,0 +1,310 @@
+"""Real gateways apart, and the command for bundles (contract 16.5, 16.8, 16.9)."""
+
+import base64
+import json
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import tomllib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from smartgw.bundles.bundle import BundleScope
+from smartgw.cli import main
+from smartgw.problems.report import GatewayReport
+from smartgw.tenants.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.tenants.records import token_digest
+from smartgw_certs.local import new_authority
+from tests.support.api import issuer as issuing
+from tests.support.api.services import reason
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.paths import REPO
+from tests.support.servers import Server
+from tests.support.tenant_gateways import SIGNER, FileSource, Platform, gateway_apart, platform_of
+
+PAGE = REPO / "docs/bundles.md"
+SHOP = f"shop.{BASE_DOMAIN}"
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with platform_of() as made:
+        apps = {"shop": {"tenant": "acme"}, "hidden": {"tenant": "beta", "callers": ["keys"]}}
+        made.done("POST", "changes", {"apps": apps})
+        made.cluster.host(app=["shop", "hidden"])
+        yield made
+
+
+@pytest.fixture(scope="module")
+def edge(platform: Platform) -> Gateway:
+    """Its first source is away."""
+    made = platform.apart("edge-1", "acme", "http://127.0.0.1:9", platform.url)
+    platform.cluster.start(made)
+    wait_until(lambda: made.ask(SHOP).status == 200 and platform.row("edge-1"))
+    return made
+
+
+def smartgw(platform: Platform, *words: object) -> int:
+    return main([*map(str, words), "--endpoint", platform.url, "--token", issuing.token()])
+
+
+def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Gateway) -> None:
+    """16.9, 16.4: an ACK is true there too, and changes of others keep nobody waiting."""
+    assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
+    for state, expected in (("suspended", "app_suspended"), ("active", None)):
+        written = platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
+        assert "c1/edge-1" in written["acked"]
+        assert reason(edge.ask(SHOP)) == expected
+    assert "edge-1" not in str(platform.done("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
+    wait_until(lambda: platform.row("edge-1")["status"] == "acked")
+    assert "c1/edge-1" in platform.done("PUT", "plugins?wait=30", {})["acked"]
+    of_beta = platform.done("PUT", "apps/hidden3?wait=30", {}, issuing.token(tenants=["beta"]))
+    assert "edge-1" not in str(of_beta)
+    kept = b"".join(path.read_bytes() for path in (edge.folder / "state").glob("desired.ch*"))
+    assert b"suspended" in kept
+    assert b"hidden" not in kept + (edge.folder / "state/desired").read_bytes()
+
+
+def test_it_has_no_control_api(edge: Gateway) -> None:
+    """16.9: its operator can look at it, and nothing more."""
+    assert edge.internal("/api/v3/apps/shop", "PUT", {})[0] == 404
+    assert edge.internal("/api/v3/bundle")[0] == 404
+    paths = json.loads(edge.internal("/api/v3/openapi.json")[1])["paths"]
+    assert [path for path, methods in paths.items() if {*methods} != {"get"}] == ["/api/v3/drain"]
+    for path in ("/metrics", "/api/v3/status", "/api/v3/problems", f"/api/v3/explain?host={SHOP}"):
+        assert edge.internal(path)[0] == 200
+
+
+def test_a_secret_that_it_cannot_open_is_named(platform: Platform, edge: Gateway) -> None:
+    """16.4, 16.17: a gateway without the vault's key gives no ACK."""
+    assert platform.done("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
+    rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
+    written = platform.done("PUT", "apps/shop/rules?wait=30", rules)
+    assert [(one["gateway"], one["reason"]) for one in written["refused"]] == [
+        ("c1/edge-1", "locked_secret")
+    ]
+    assert platform.done("DELETE", "apps/shop/rules?wait=30")["refused"] == []
+
+
+def test_a_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
+    """16.9: the old token works until the new one was used."""
+    old = (edge.folder / "token").read_text().strip()
+    lost, new = (platform.done("POST", "gateways/edge-1/rotate")["token"] for _ in range(2))
+    assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
+    assert platform.call("GET", "gateways/edge-1/bundle", token=lost).status == 401
+    (edge.folder / "token").write_text(new)
+    platform.done("PUT", "apps/wakes", {})
+    wait_until(lambda: platform.call("GET", "gateways/edge-1/bundle", token=old).status == 401)
+    assert "c1/edge-1" in platform.done("PUT", "tenants/acme?wait=30", {})["acked"]
+    assert new not in (platform.folder / "audit.jsonl").read_text() + edge.log()
+
+
+def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gateway) -> None:
+    """16.9: for another gateway's bundle 401, as without a token."""
+    wanted = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
+    token = platform.done("PUT", "gateways/pinned", wanted)["token"]
+    shown = f":{base64.b64encode(b'der').decode()}:"
+    nobody = platform.call("GET", "gateways/pinned/bundle", token="none")
+    assert nobody.status == 401
+    for name, bearer, certificate in (
+        *(("edge-1", token, shown), ("missing", token, shown)),
+        *(("pinned", issuing.token(), shown), ("pinned", token, ":AAAA:"), ("pinned", token, "")),
+    ):
+        fields = {"Client-Cert": certificate}
+        assert platform.call("GET", f"gateways/{name}/bundle", None, bearer, fields) == nobody
+    path = "/api/v3/gateways/pinned/bundle"
+    assert platform.call("GET", path, None, token, {"Client-Cert": shown}).status == 200
+    untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {shown}")
+    assert platform.gateway.ask(issuing.API, path, "GET", *untrusted).status == 401
+    assert platform.call("GET", "apps", token=token).status == 401
+
+
+def client_certificate(pem: Path, kind: str = "ed25519") -> str:
+    """Write a certificate with its key. Return its digest."""
+    pem.touch(0o600)
+    request = f"req -x509 -subj /CN=edge -newkey {kind} -nodes -keyout -"
+    pem.write_bytes(subprocess.check_output(["openssl", *request.split()]))
+    der = subprocess.check_output(["openssl", "x509", "-in", pem, "-outform", "DER"])
+    return sha256(der).hexdigest()
+
+
+@pytest.mark.parametrize("kind", ["ed25519", "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"])
+def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, kind: str) -> None:
+    """16.9: no terminator is needed. A proof is for one token, and for a short time."""
+    own, other = tmp_path / "own.pem", tmp_path / "other.pem"
+    client_certificate(other, kind)
+    wanted = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
+    path, now = f"/api/v3/gateways/signs-{kind[:2]}", time.time()
+    token = platform.done("PUT", path, wanted)["token"]
+    prover, stranger = (CertificateProver(pem.read_bytes()) for pem in (own, other))
+    good, foreign = (one.proof(token_digest(token), now) for one in (prover, stranger))
+    forged = f"{good.rpartition('.')[0]}.{foreign.rpartition('.')[2]}"
+    untimely = (prover.proof(token_digest(token), now + off) for off in (-3600, 3600))
+    for proof in (good, foreign, forged, *untimely, prover.proof("0", now), "e30.e30.", "x"):
+        fields = f"Authorization: Bearer {token}", f"{PROOF_FIELD}: {proof}"
+        answer = platform.gateway.ask(issuing.API, f"{path}/bundle", "GET", *fields)
+        assert answer.status == (200 if proof == good else 401)
+
+
+class Terminator(Server):
+    """nginx as the docs show it, in front of an internal listener. One field is `passed` on."""
+
+    def __init__(self, url: str, passed: str) -> None:
+        super().__init__()
+        authority = new_authority("sources", "localhost", time.time())
+        chain, key = authority.sign(["localhost"], time.time())
+        (self.folder / "ca.pem").write_bytes(authority.root)
+        (self.folder / "server.pem").write_bytes(chain + key)
+        (shown,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+        if passed == PROOF_FIELD:
+            shown = shown.replace("Client-Cert", "Unused")
+        else:
+            shown = shown.replace("proxy_pass", f'proxy_set_header {PROOF_FIELD} ""; proxy_pass')
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        (self.folder / "nginx.conf").write_text(
+            "daemon off; master_process off; pid pid; events {} http { access_log off;"
+            + "".join(f"{kind}_temp_path {kind};" for kind in kinds)
+            + f"server {{ listen 127.0.0.1:{self.port} ssl;"
+            + "ssl_certificate server.pem; ssl_certificate_key server.pem;"
+            + f"{shown.replace('http://127.0.0.1:9080', url)} }} }}"
+        )
+
+    def command(self) -> list[str]:
+        return ["nginx", "-p", str(self.folder), "-c", "nginx.conf", "-e", "stderr"]
+
+    def ready(self) -> bool:
+        return (self.folder / "pid").exists()
+
+
+@pytest.mark.needs("nginx")
+@pytest.mark.parametrize("passed", ["Client-Cert", PROOF_FIELD])
+def test_a_client_certificate_through_nginx(
+    platform: Platform, tmp_path: Path, passed: str
+) -> None:
+    """16.9: a terminator tells it, or the gateway does. That has workers, and outlives a reload."""
+    wanted = {"tenants": ["acme"], "cert_sha256": client_certificate(pem := tmp_path / "edge.pem")}
+    made = platform.done("PUT", "gateways/edge-2", wanted)
+    with Terminator(platform.url, passed) as nginx:
+        url = f"https://localhost:{nginx.port}"
+        edge = gateway_apart(platform.cluster, made, [url], processes={"workers": 2})
+        files = f'[state]\ncert_file = "{pem}"\ntls_ca = "{nginx.folder}/ca.pem"'
+        edge.config.write_text(edge.config.read_text().replace("[state]", files))
+        with edge:
+            edge.signal(signal.SIGHUP)
+            wait_until(lambda: "was read again" in edge.log() and edge.ask(SHOP).status == 200)
+            assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
+    platform.done("DELETE", "gateways/edge-2")
+    wait_until(lambda: not platform.row("edge-2"))
+
+
+def test_a_poll_waits_for_its_own_records(platform: Platform) -> None:
+    """16.9: the answer has the records that differ. A removal ends the wait."""
+    token = platform.done("PUT", "gateways/polls", {"tenants": ["beta"]})["token"]
+    path = "gateways/polls/bundle?have="
+
+    def after(bundle: bytes) -> str:
+        return f"{path}{json.loads(bundle.splitlines()[1])['version']}"
+
+    with ThreadPoolExecutor() as pool:
+        whole = platform.done("GET", path + "0" * 24, token=token)
+        waiting = pool.submit(platform.call, "GET", after(whole), token=token)
+        platform.done("PUT", "apps/not-its-own", {})
+        platform.done("PUT", "apps/own", {"tenant": "beta"})
+        first, _, record = (difference := waiting.result().body).splitlines()
+        assert first.startswith(b"smartgw-difference 1 ")
+        assert b'"own"' in record
+        waiting = pool.submit(platform.call, "GET", after(difference), token=token)
+        platform.done("DELETE", "gateways/polls")
+        assert waiting.result().status == 401
+
+
+def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
+    """16.9: a gateway apart cannot change the state, or hold up other tenants."""
+    own = f"gateway-{platform.gateway.port}"
+    assert platform.call("PUT", f"gateways/{own}", {"tenants": ["evil"]}).status == 409
+    token = platform.done("PUT", "gateways/liar", {"tenants": ["evil"]})["token"]
+    report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
+    report |= {"leaving": False, "problems": [], "reads": {}}
+    report["dns"] = {"notifies": ["192.0.2.1:53"], "vault_keys": []}
+    believed = GatewayReport.model_validate(report).as_apart(
+        BundleScope("c1", "liar", ("evil",)), ""
+    )
+    assert believed.dns is None
+    platform.done("POST", "gateways/liar/report", report, token)
+    assert (platform.row("liar")["cluster"], platform.row("liar")["tenants"]) == ("c1", ["evil"])
+    platform.done("POST", "keys", {"apps": ["*"], "tenant": "beta"})
+    held = platform.call("POST", "keys", {"apps": ["*"], "tenant": "evil"})
+    assert held.outcome == (409, "older_gateway")
+    platform.done("DELETE", "gateways/liar")
+    wait_until(lambda: not platform.row("liar"))
+
+
+def test_commands(platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """16.5, 16.9: a bundle is made, checked and compared; the docs' program finds its version."""
+    assert smartgw(platform, "gateways", "add", "edge-9", "--tenant", "acme") == 0
+    settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
+    assert settings["state"]["keys"] == [SIGNER.public_key.text]
+    assert smartgw(platform, "gateways", "add", "edge-9", "--tenant", "acme") == 1
+    whole, part = tmp_path / "whole", tmp_path / "part"
+    for line, shown in (
+        ("gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
+        ("gateways rotate edge-9", "sgwa_"),
+        ("gateways", "edge-9 is registered to stand apart, and does not report"),
+        ("gateways apart", "edge-9"),
+        (f"bundle make {whole}", "tenants     all"),
+        (f"bundle make {part} --gateway edge-9", "apps 1"),
+        (f"bundle check {whole} --key {SIGNER.public_key.text}", "signed by this key"),
+        (f"bundle check {whole}", "NOT checked"),
+        (f"bundle diff {whole} --exit-code", "0 differences"),
+        (f"bundle diff {whole} {part}", "- app hidden"),
+        ("apps set shop --limit 99999", "shop"),
+        (f"bundle diff {part}", "~ app shop limit: 99999"),
+        ("gateways remove edge-9", "removed"),
+    ):
+        assert smartgw(platform, *line.split()) == 0
+        assert " ".join(shown.split()) in " ".join(capsys.readouterr().out.split())
+    (program,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    version = subprocess.check_output([sys.executable, "-I", "-c", program, whole], text=True)
+    assert version.strip() == json.loads(whole.read_bytes().splitlines()[1])["version"]
+
+
+def test_without_sources_and_with_bad_ones(
+    platform: Platform, edge: Gateway, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """16.8: it serves its last good bundle. Old, foreign and forged ones are named."""
+    old = platform.done("GET", "bundle?gateway=edge-1")
+    platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
+    edge.kill()
+    good = platform.done("GET", "bundle?gateway=edge-1")
+    with FileSource(platform) as source:
+        edge.config.write_text(
+            re.sub("from = .*", f'from = ["{source.url}"]', edge.config.read_text())
+        )
+        edge.start()
+        wait_until(lambda: edge.ask("new.example").status == 200)
+        wait_until(lambda: source.report.get("mode") == "last_good")
+        for data, why in (
+            (old, "rolled_back"),
+            (platform.done("GET", "bundle"), "foreign_scope"),
+            (good.replace(b"new.example", b"bad.example"), "bad_signature"),
+        ):
+            assert source.verdict(data) == why
+            assert smartgw(platform, "gateways") == 1
+            assert re.search(f"edge-1 refuses .*{why}", capsys.readouterr().out)
+            assert edge.ask("new.example").status == 200
+        assert source.verdict(good) is None
+        edge.terminate()
+        assert not platform.row("edge-1")
+        shutil.rmtree(edge.folder / "state")
+        edge.spawn()
+        wait_until(lambda: platform.row("edge-1"))
+        assert reason(edge.ask(SHOP)) == "not_ready"
+        assert not edge.ready()
+        edge.terminate()

@@ -1,0 +1,158 @@
+"""Records in the bucket that no gateway can read, and what the API may do to them (10.3)."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from smartgw.state.records import MAX_BYTES, app_key, enrolment_key
+from smartgw.state.zone_records import head_key
+from tests.support.api import issuer as issuing
+from tests.support.api.services import Service, reason
+from tests.support.dns.zones import wire
+from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.raw_http import Answer
+from tests.support.servers import Nats
+
+ENROLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
+FILE = "$TTL 300\n@ SOA ns1 hostmaster 1 7200 900 1209600 300\n@ NS ns1\nns1 A 192.0.2.53\n"
+UNREADABLE = [
+    *(b"{}", b"", b"garbage", b"[]", b"\xff\xfe", b'{"v":1}', b'{"v":0}', b'{"v":1,"v":1}'),
+    b'{"v":1,"app_id":"another"}',
+    b"x" * (MAX_BYTES + 1),
+]
+
+
+@dataclass(frozen=True)
+class Kind:
+    """One kind of record: its keys and paths by a name, and what is written to it."""
+
+    path: str
+    body: object
+
+    def key(self, name: str) -> str:
+        if "enrolments" in self.path:
+            return enrolment_key("c1", name)
+        return head_key(wire(f"{name}.")) if "zones" in self.path else app_key(name)
+
+
+KINDS = {
+    "app": Kind("/api/v3/apps/{}", {}),
+    "app with names": Kind("/api/v3/apps/{}", {"label": "spoilt", "limit": 7}),
+    "enrolment": Kind("/api/v3/enrolments/c1/{}", ENROLMENT),
+    "zone": Kind("/api/v3/dns/zones/{}", {"nameservers": ["ns1.example.net."]}),
+    "zone file": Kind("/api/v3/dns/zones/{}/file", FILE),
+}
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        yield cluster
+        cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def gateways(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> list[Gateway]:
+    settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
+    return [cluster.gateway(settings), cluster.gateway(settings)]
+
+
+@pytest.fixture
+def service(gateways: list[Gateway]) -> Iterator[Service]:
+    """Calls the first gateway; nothing unreadable may be left after a test."""
+    service = Service(gateways[0])
+    yield service
+    for gateway in gateways:
+        wait_until(lambda gateway=gateway: skipped(gateway) == 0, what="all can be read")  # type: ignore[misc]
+
+
+def skipped(gateway: Gateway) -> int:
+    """How many records a gateway cannot read."""
+    text = gateway.internal("/metrics")[1].decode()
+    return int(text.partition("\nsmartgw_state_skipped ")[2].split("\n")[0])
+
+
+def spoil(cluster: Cluster, key: str, value: bytes) -> None:
+    """Put a value into the bucket as its operator may, past every gateway."""
+    cluster.bus.publish(f"$KV.smartgw.{key}", value)
+    cluster.bus.flush()
+
+
+def put(service: Service, kind: Kind, name: str) -> Answer:
+    path = kind.path.format(name)
+    if isinstance(kind.body, str):
+        field = f"Authorization: Bearer {service.token}", "Content-Type: text/dns"
+        return service.gateway.ask(issuing.API, path, "PUT", *field, body=kind.body.encode())
+    return service.call("PUT", path, kind.body)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_what_cannot_be_read_is_written_over(cluster: Cluster, service: Service, name: str) -> None:
+    """10.3: the API writes over a record that no gateway can read, of any kind, as a new one."""
+    kind = KINDS[name]
+    for number, value in enumerate(UNREADABLE):
+        thing = f"{name.replace(' ', '-')}-{number}"
+        spoil(cluster, kind.key(thing), value)
+        made = put(service, kind, thing)
+        assert made.status == 201, (value[:30], made.body)
+        whole = kind.path.format(thing).removesuffix("/file")
+        assert service.call("GET", whole).status == 200
+        assert service.call("DELETE", whole).status in (200, 204)
+
+
+@pytest.mark.parametrize("name", ["app", "enrolment", "zone"])
+def test_what_cannot_be_read_is_deleted(cluster: Cluster, service: Service, name: str) -> None:
+    """10.3: it can be deleted too; until then nothing is there that could be read."""
+    kind = KINDS[name]
+    for number, value in enumerate(UNREADABLE[:4]):
+        thing = f"gone-{name}-{number}"
+        path = kind.path.format(thing)
+        made = put(service, kind, thing)
+        assert made.status == 201, made.body
+        spoil(cluster, kind.key(thing), value)
+        if name == "app" and number == 0:
+            # It may have been closed, and its hosts are not opened by this (14.3).
+            cluster.host(app=thing)
+            wait_until(lambda path=path: service.call("GET", path).status == 404)  # type: ignore[misc]
+            refused = service.call("DELETE", path)
+            assert (refused.status, reason(refused)) == (409, "would_open")
+            assert put(service, kind, thing).status == 201
+        assert service.call("DELETE", path, None).status in (200, 204)
+        assert service.call("GET", path).status == 404
+        assert service.call("DELETE", path).status == 404
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_what_a_later_version_wrote_stays(cluster: Cluster, service: Service, name: str) -> None:
+    """10.3: of what a later version wrote nothing is lost, and the caller is told why."""
+    kind, thing = KINDS[name], f"later-{name.replace(' ', '-')}"
+    whole = kind.path.format(thing).removesuffix("/file")
+    spoil(cluster, kind.key(thing), b'{"v":99,"more":1}')
+    for answer in (put(service, kind, thing), service.call("DELETE", whole)):
+        assert (answer.status, reason(answer)) == (409, "newer_version")
+        assert "upgrade" in json.loads(answer.body)["error"]["message"]
+    spoil(cluster, kind.key(thing), b"{}")
+    wait_until(lambda: put(service, kind, thing).status == 201, what="written over")
+    assert service.call("DELETE", whole).status in (200, 204)
+
+
+def test_a_zone_whose_record_was_spoilt_can_be_changed(
+    cluster: Cluster, gateways: list[Gateway], service: Service
+) -> None:
+    """8.6: what was in force goes on being served, and the next change of it is stored as a
+    whole, for all gateways.
+    """
+    zone, file = KINDS["zone"], KINDS["zone file"]
+    assert put(service, file, "kept").status == 201
+    spoil(cluster, zone.key("kept"), b"{}")
+    path = "/api/v3/dns/zones/kept/rrsets/www.kept/A"
+    written = service.call("PUT", path, {"ttl": 300, "rdata": ["192.0.2.80"]})
+    assert written.status == 201, written.body
+    for gateway in gateways:
+        other = Service(gateway)
+        wait_until(lambda other=other: other.call("GET", path).status == 200)  # type: ignore[misc]
+        assert other.call("GET", "/api/v3/dns/zones/kept/rrsets/ns1.kept/A").status == 200
+    assert service.call("DELETE", zone.path.format("kept")).status == 200

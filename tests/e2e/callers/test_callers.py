@@ -1,0 +1,329 @@
+"""Apps that are not for everybody, through a real gateway with a real store (14.1 to 14.9)."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.api import issuer as issuing
+from tests.support.api.services import reason
+from tests.support.api_keys import change_key, make_key, register
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.programs import run
+from tests.support.raw_http import Answer, Downstream
+from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+
+INSIDE = free_port()
+AWAY = "https://away.example"
+ISSUER = {"issuer": issuing.NAME, "role": "invoker"}
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        yield cluster
+        cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Gateway:
+    settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
+    settings["auth"]["issuer"][0] |= {"roles": ["service", "caller"], "cookie": "login"}
+    # One that nobody answers for.
+    away = {"issuer": AWAY, "jwks_url": "http://127.0.0.1:1/jwks", "roles": ["caller"]}
+    settings["auth"]["issuer"].append(away)
+    settings["listen"] = {"trusted": [f"127.0.0.1:{INSIDE}"]}
+    return cluster.gateway(settings)
+
+
+def closed(cluster: Cluster, gateway: Gateway, *callers: Any, **members: Any) -> Host:
+    """Return the host of a new app for these callers."""
+    app = cluster.new_app()
+    register(gateway, app, callers=[*callers], **members)
+    return cluster.host(app=app)
+
+
+def ask(gateway: Gateway, host: Host, *fields: str, target: str = "/", method: str = "GET") -> Any:
+    return gateway.ask(host.hostname, target, method, *fields)
+
+
+def told(answer: Answer) -> tuple[int, str | None]:
+    return answer.status, reason(answer)
+
+
+def received(answer: Answer) -> dict[str, str]:
+    """The fields that the host got, by their names in lower case."""
+    assert answer.status == 200, answer.body
+    return {name.lower(): value for name, value in json.loads(answer.body)["headers"]}
+
+
+def test_a_key_opens_an_app(cluster: Cluster, gateway: Gateway) -> None:
+    """14.2, 14.8, 14.20: who has none gets 401, and the host learns who calls, not by what."""
+    host = closed(cluster, gateway, "keys")
+    key_id, key = make_key(gateway, host.app, scopes=["GET /open/*"])
+    refused = ask(gateway, host)
+    assert told(refused) == (401, "unauthorized")
+    assert refused.one("www-authenticate") == "Bearer"
+    for field in (f"Authorization: Bearer {key}", f"X-Api-Key: {key}", f"api-key: {key}"):
+        fields = received(ask(gateway, host, field, target="/open/a"))
+        assert fields["x-smartgw-caller"] == f'key;id="{key_id}"'
+        assert not fields.keys() & {"authorization", "x-api-key", "api-key"}
+    answer = ask(gateway, host, f"X-Api-Key: {key}", target="/other")
+    assert told(answer) == (403, "not_allowed")
+    assert "method and path" in json.loads(answer.body)["error"]["detail"]
+    wrong = f"{key[:-1]}{'a' if key[-1] != 'a' else 'b'}"
+    assert told(ask(gateway, host, f"X-Api-Key: {wrong}")) == (401, "unauthorized")
+    _, elsewhere = make_key(gateway, "another")
+    assert told(ask(gateway, host, f"X-Api-Key: {elsewhere}")) == (403, "not_allowed")
+    _, foreign = make_key(gateway, host.app, tenant="other")
+    assert told(ask(gateway, host, f"X-Api-Key: {foreign}")) == (401, "unauthorized")
+
+
+def test_an_open_app_keeps_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:
+    """14.6, 14.20: they pass, but no API key ever does."""
+    host = cluster.host()
+    _, key = make_key(gateway, host.app)
+    fields = received(ask(gateway, host, "Authorization: Basic abc", f"X_Api_Key: {key}"))
+    assert fields["authorization"] == "Basic abc"
+    assert "x_api_key" not in fields
+    assert "x-smartgw-caller" not in fields
+
+
+def test_a_rotated_key_has_two_texts(cluster: Cluster, gateway: Gateway) -> None:
+    """14.5: both count for a while, then the new one alone; the API never shows a text again."""
+    host = closed(cluster, gateway, "keys")
+    key_id, before = make_key(gateway, host.app)
+    after = change_key(gateway, "POST", f"{key_id}/rotate", {})["key"]
+    for key in (before, after):
+        assert ask(gateway, host, f"X-Api-Key: {key}").status == 200
+    last = change_key(gateway, "POST", f"{key_id}/rotate", {"overlap": 0})["key"]
+    assert told(ask(gateway, host, f"X-Api-Key: {after}")) == (401, "credential_expired")
+    assert told(ask(gateway, host, f"X-Api-Key: {before}")) == (401, "unauthorized")
+    assert ask(gateway, host, f"X-Api-Key: {last}").status == 200
+    shown = gateway.internal("/api/v3/keys")[1] + gateway.internal(f"/api/v3/keys/{key_id}")[1]
+    assert b"sgw_" not in shown
+    change_key(gateway, "DELETE", key_id)
+    assert told(ask(gateway, host, f"X-Api-Key: {last}")) == (401, "credential_revoked")
+    assert key_id in [key["id"] for key in json.loads(gateway.internal("/api/v3/keys")[1])["keys"]]
+    assert gateway.internal(f"/api/v3/keys/{key_id}/rotate", "POST", {})[0] == 409
+
+
+def test_a_leaked_key_is_revoked_by_its_text(cluster: Cluster, gateway: Gateway) -> None:
+    """14.5: `smartgw keys` prints a text that opens the app, and takes it for the id."""
+    host, at = closed(cluster, gateway, "keys"), f"--endpoint=127.0.0.1:{gateway.internal_port}"
+    key = run("keys", "create", "--app", host.app, at)[1].split()[0]
+    assert ask(gateway, host, f"X-Api-Key: {key}").status == 200
+    assert run("keys", "revoke", key, at)[0] == 0
+    assert told(ask(gateway, host, f"X-Api-Key: {key}")) == (401, "credential_revoked")
+
+
+def test_a_browser_shows_its_key_as_a_subprotocol(cluster: Cluster, gateway: Gateway) -> None:
+    """14.5, 14.6: it is answered where the app chooses none; a revoked key ends its WebSocket."""
+    app, seen = cluster.new_app(), []
+
+    def script(connection: Connection, request: Request) -> None:
+        seen.append(request.one("sec-websocket-protocol"))
+        accept(connection, request)
+        assert connection.ended()
+
+    register(gateway, app, callers=["keys"])
+    host = cluster.host(each(script), app)
+    key_id, key = make_key(gateway, app)
+    offered = f"Sec-WebSocket-Protocol: chat, smartgw.{key}\r\n\r\n"
+    with gateway.downstream() as client:
+        client.send((HANDSHAKE.format(hostname=host.hostname)[:-2] + offered).encode())
+        answer = client.answer()
+        assert (answer.status, seen) == (101, ["chat"])
+        assert answer.one("sec-websocket-protocol") == f"smartgw.{key}"
+        change_key(gateway, "DELETE", key_id)
+        assert client.rest() == b"\x88\x02\x03\xe9"
+
+
+def test_a_key_that_is_revoked_meanwhile_opens_no_websocket(
+    cluster: Cluster, gateway: Gateway
+) -> None:
+    """14.5: a host that answers late does not open one that nobody would close."""
+    app, revoked = cluster.new_app(), threading.Event()
+
+    def script(connection: Connection, request: Request) -> None:
+        assert revoked.wait(PATIENCE)
+        accept(connection, request)
+
+    register(gateway, app, callers=["keys"])
+    host = cluster.host(each(script), app)
+    key_id, key = make_key(gateway, app)
+    field = f"X-Api-Key: {key}"
+    with gateway.downstream() as client:
+        client.send((HANDSHAKE.format(hostname=host.hostname)[:-2] + field + "\r\n\r\n").encode())
+        wait_until(lambda: host.upstream.requests, what="the request at its host")
+        change_key(gateway, "DELETE", key_id)
+        wait_until(lambda: told(ask(gateway, host, field)) == (401, "credential_revoked"))
+        revoked.set()
+        assert told(client.answer()) == (401, "credential_revoked")
+
+
+def test_a_token_opens_an_app_by_its_role(cluster: Cluster, gateway: Gateway) -> None:
+    """14.7, 14.8: known, and may not, is 403; a token for our API is nobody's."""
+    host = closed(cluster, gateway, ISSUER)
+
+    def bearer(**claims: Any) -> str:
+        return f"Authorization: Bearer {issuing.token('user', **claims)}"
+
+    fields = received(ask(gateway, host, bearer(roles=["invoker"])))
+    assert fields["x-smartgw-caller"] == f'token;id="tests";issuer="{issuing.NAME}"'
+    assert told(ask(gateway, host, bearer(roles=["viewer"]))) == (403, "not_allowed")
+    assert told(ask(gateway, host, bearer(roles=["invoker"], exp=1))) == (401, "credential_expired")
+    service = f"Authorization: Bearer {issuing.token(roles=['invoker'])}"
+    assert told(ask(gateway, host, service)) == (401, "unauthorized")
+    # And one for apps is nobody's at the API.
+    answer = gateway.ask(issuing.API, "/api/v3/apps", "GET", bearer(roles=["service"]))
+    assert answer.status == 401
+    away = f"Authorization: Bearer {issuing.token('user', iss=AWAY)}"
+    assert told(ask(gateway, host, away)) == (503, "issuer_unavailable")
+    # A key that the issuer does not have.
+    assert told(ask(gateway, host, bearer(kid="k2"))) == (401, "unauthorized")
+
+
+def test_a_cookie_counts_for_pages_of_the_app(cluster: Cluster, gateway: Gateway) -> None:
+    """14.6: for reads and for requests of the same origin, and the host does not get it."""
+    host = closed(cluster, gateway, ISSUER)
+    cookie = f"Cookie: a=1; login={issuing.token('user', roles='invoker')}; b=2"
+    assert received(ask(gateway, host, cookie))["cookie"] == "a=1; b=2"
+    assert ask(gateway, host, cookie, method="POST").status == 401
+    assert told(ask(gateway, host, "Cookie: login=caf\xe9")) == (401, "unauthorized")
+    for origin, status in (("http://evil.example", 401), (f"http://{host.hostname}", 200)):
+        answer = ask(gateway, host, cookie, f"Origin: {origin}", method="POST")
+        assert answer.status == status
+
+
+def inside(hostname: str) -> Answer:
+    """Ask as a caller inside the platform."""
+    with Downstream(("127.0.0.1", INSIDE)) as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+        return client.answer()
+
+
+def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Gateway) -> None:
+    """14.3: from outside its answers are those of a made-up name; inside the platform it serves."""
+    host = closed(cluster, gateway, "keys", exposure="internal", origins=["https://a.example"])
+    _, key = make_key(gateway, "*")
+    preflight = "Origin: https://a.example", "Access-Control-Request-Method: GET"
+    for method, *fields in (("GET",), ("POST", f"X-Api-Key: {key}"), ("OPTIONS", *preflight)):
+        heads = []
+        for hostname in (host.hostname, f"made-up.{BASE_DOMAIN}"):
+            answer = gateway.ask(hostname, "/.well-known/smartgw/x", method, *fields)
+            assert told(answer) == (404, "unknown_host")
+            varying = answer.one("x-request-id").encode(), answer.one("date").encode()
+            text = answer.head + answer.body
+            for one in varying:
+                text = text.replace(one, b"")
+            heads.append([line for line in text.split(b"\r\n") if not line.startswith(b"X-Rate")])
+        assert heads[0][1:3] == heads[1][1:3]
+        assert len(heads[0]) == len(heads[1])
+    assert inside(host.hostname).status == 200
+    assert b"listen.trusted" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
+    register(gateway, host.app)
+    wait_until(lambda: gateway.ask(host.hostname).status == 200, what="public again")
+
+
+def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
+    """15.13: `consumers` asks for one here though anyone may call the app."""
+    host = cluster.host()
+    register(gateway, host.app)
+    doors = {"staff": {"groups": ["staff"]}, "known": {"any": True}}
+    routes: list[dict[str, Any]] = [
+        {"name": name, "match": [{"prefix": f"/{name}"}], "plugins": [{"consumers": who}]}
+        for name, who in doors.items()
+    ]
+    routes.append({"name": "rest"})
+    status, body = gateway.internal(f"/api/v3/apps/{host.app}/rules", "PUT", {"routes": routes})
+    assert status in (200, 201), body
+    _, key = make_key(gateway, host.app)
+    _, staff = make_key(gateway, host.app, groups=["staff"])
+    wait_until(lambda: ask(gateway, host, target="/known").status == 401, what="rules in force")
+    assert ask(gateway, host).status == 200
+    assert "x-api-key" not in received(ask(gateway, host, f"X-Api-Key: {key}", target="/known"))
+    refused = ask(gateway, host, f"X-Api-Key: {key}", target="/staff")
+    assert told(refused) == (403, "not_allowed")
+    assert ask(gateway, host, f"X-Api-Key: {staff}", target="/staff").status == 200
+    _, small = make_key(gateway, host.app, budget={"day": 1})
+    answers = [ask(gateway, host, f"X-Api-Key: {small}", target="/known") for _ in range(2)]
+    assert [answer.status for answer in answers] == [200, 429]
+
+
+def test_what_is_closed_never_opens(cluster: Cluster, gateway: Gateway) -> None:
+    """14.3: neither by a record that this gateway cannot read, nor by deleting one."""
+    host = closed(cluster, gateway, "keys")
+    assert gateway.known(host.host_id)["open_port"] == [host.app]
+    path = f"/api/v3/apps/{host.app}"
+    status, body = gateway.internal(path, "DELETE")
+    assert (status, json.loads(body)["error"]["reason"]) == (409, "would_open")
+    name = f"$KV.smartgw.apps.{host.app.encode().hex()}"
+    cluster.bus.publish(name, b'{"v":99,"callers":["keys"]}')
+    wait_until(lambda: told(ask(gateway, host)) == (503, "not_ready"), what="closed")
+    cluster.bus.publish(name, b"{}")
+    register(gateway, host.app)
+    wait_until(lambda: ask(gateway, host).status == 200, what="open")
+
+
+def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
+    """14.21: long after the shared state has gone, and only they; all heals with its return."""
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        gateway = cluster.gateway({"access": {"stale": 1.0}})
+        host, plain = closed(cluster, gateway, "keys"), cluster.host()
+        _, key = make_key(gateway, host.app)
+        field = f"X-Api-Key: {key}"
+        assert ask(gateway, host, field).status == 200
+        nats.kill()
+        wait_until(lambda: told(ask(gateway, host, field)) == (503, "access_unknown"))
+        assert ask(gateway, plain).status == 200
+        nats.start()
+        wait_until(lambda: ask(gateway, host, field).status == 200, what="healed")
+        cluster.stop()
+
+
+def test_no_secret_is_found_anywhere(
+    cluster: Cluster, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """14.20: credentials of every fate are in no log, metric, status, audit, state or file."""
+    settings = issuing.settings(tmp_path)
+    settings["auth"]["issuer"][0]["roles"] = ["service", "caller"]
+    settings["log"] |= {"access": str(tmp_path / "access.log"), "level": "debug"}
+    settings["state"] = {"bucket": "smartgw", "dir": str(tmp_path / "state")}
+    gateway = cluster.gateway(settings)
+    host = closed(cluster, gateway, "keys", ISSUER)
+    crashed = closed(cluster, gateway, "keys")
+    crashed.upstream.kill()
+    key_id, key = make_key(gateway, "*")
+    _, expired = make_key(gateway, "*", expires="2020-01-01T00:00:00Z")
+    revoked_id, revoked = make_key(gateway, "*")
+    change_key(gateway, "DELETE", revoked_id)
+    token, bad = issuing.token("user", roles="invoker"), issuing.token("user", kid="k2")
+    secrets = [key, expired, revoked, token, bad, f"{key[:-1]}!", "canary-of-no-form"]
+    for secret in secrets:
+        for one in (host, crashed, cluster.host()):
+            ask(gateway, one, f"Authorization: Bearer {secret}", target="/?a=b")
+            ask(gateway, one, f"X-Api-Key: {secret}", method="POST")
+    ask(gateway, host, target=f"/{key}/a?key={key}")
+    parts = {secret.split(".")[-1] if "." in secret else secret[-38:-6] for secret in secrets}
+    texts = [gateway.log().encode()]
+    for path in ("/metrics", "/metrics/apps", "/api/v3/status", "/api/v3/keys", "/api/v3/requests"):
+        texts.append(gateway.internal(path)[1])
+    texts.append(gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
+    wait_until(lambda: (tmp_path / "state" / "c1").exists() or any((tmp_path / "state").iterdir()))
+    gateway.stop()
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    files += [path for path in cluster.nats.folder.rglob("*") if path.is_file()]
+    texts += [path.read_bytes() for path in files]
+    texts += [request.head for request in host.upstream.requests]
+    found = [(part, text[:80]) for part in parts for text in texts if part.encode() in text]
+    assert key_id.encode() in texts[4]
+    assert found == []

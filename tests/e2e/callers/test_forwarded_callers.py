@@ -1,0 +1,94 @@
+"""Who calls, told from cluster to cluster (14.2, 14.5)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.api.services import reason
+from tests.support.api_keys import change_key, make_key, register
+from tests.support.federation import Federation
+from tests.support.gateway import Gateway, wait_until
+from tests.support.raw_http import Downstream
+from tests.support.raw_peer import Forwarder
+from tests.support.servers import free_port
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+
+IDS = ("c1", "c2", "c3")
+INSIDE = {one: free_port() for one in IDS}
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    listen = {one: {"listen": {"trusted": [f"127.0.0.1:{INSIDE[one]}"]}} for one in IDS}
+    folder = tmp_path_factory.mktemp("callers")
+    with Federation(folder, IDS, jetstream=True, settings=listen) as three:
+        yield three
+
+
+def answer(connection: Connection, request: Request) -> None:
+    """Open a WebSocket, or tell who calls."""
+    if request.one("upgrade"):
+        accept(connection, request)
+        connection.ended()
+    else:
+        connection.read_body(request)
+        connection.reply(request.one("x-smartgw-caller").encode())
+
+
+def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
+    """14.2, 14.5: the owner's host learns who calls; revoked at one, refused at all of them."""
+    app = "app-1"
+    register(three.gateways["c1"], app, callers=["keys"])
+    for one in IDS:
+        three.host(one, app, each(answer))
+    key_id, key = make_key(three.gateways["c1"], app)
+    hostname = three.hostname(app)
+
+    def told(gateway: Gateway) -> tuple[int, str | None]:
+        found = gateway.ask(hostname, "/", "GET", f"X-Api-Key: {key}")
+        return found.status, reason(found)
+
+    for gateway in three.gateways.values():
+        wait_until(lambda gateway=gateway: told(gateway)[0] == 200)  # type: ignore[misc]
+        assert gateway.ask(hostname).status == 401
+        said = gateway.ask(hostname, "/", "GET", f"X-Api-Key: {key}")
+        assert said.body == f'key;id="{key_id}"'.encode()
+    forwarded = [three.metric(one, 'smartgw_forwards_total{kind="affinity"}') for one in IDS]
+    assert sum(count > 0 for count in forwarded) == 2
+    field = f"X-Api-Key: {key}\r\n\r\n"
+    clients = [gateway.downstream() for gateway in three.gateways.values()]
+    for client in clients:
+        client.send((HANDSHAKE.format(hostname=hostname)[:-2] + field).encode())
+        assert client.answer().status == 101
+    change_key(three.gateways["c2"], "DELETE", key_id)
+    revoked = 401, "credential_revoked"
+    for gateway in three.gateways.values():
+        wait_until(lambda gateway=gateway: told(gateway) == revoked)  # type: ignore[misc]
+    for client in clients:
+        assert client.rest().startswith(b"\x88")
+        client.close()
+
+
+def test_a_caller_inside_the_platform_is_one_everywhere(three: Federation) -> None:
+    """14.3: the owner serves an internal app to whom another cluster's listener has let in."""
+    app = "app-2"
+    register(three.gateways["c1"], app, callers=["keys"], exposure="internal")
+    for one in IDS:
+        three.host(one, app)
+    request = f"GET / HTTP/1.1\r\nHost: {three.hostname(app)}\r\n\r\n".encode()
+
+    def status(port: int) -> int:
+        with Downstream(("127.0.0.1", port)) as client:
+            client.send(request)
+            return client.answer().status
+
+    for port in INSIDE.values():
+        wait_until(lambda port=port: status(port) == 200)  # type: ignore[misc]
+    for gateway in three.gateways.values():
+        assert reason(gateway.ask(three.hostname(app))) == "unknown_host"
+    # A gateway that does not know yet that the app is internal lets others in.
+    with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
+        for inside, served in ((True, 200), (False, 503)):
+            assert peer.forward(app, three.hostname(app), inside=inside).status == served

@@ -1,0 +1,55 @@
+"""17.23: a shell completes commands, options and ids by Tab."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli import completion
+from tests.support.gateway import Gateway, MakeHost
+from tests.support.servers import PATIENCE, find_binary
+from tests.support.upstreams import serve
+
+TAB = """
+COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
+_shtab_smartgw
+printf '%s\\n' "${COMPREPLY[@]}"
+"""
+
+
+def test_tab_in_bash(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> None:
+    """17.23: Tab completes actions, options, and the ids that the gateway knows at that moment.
+    An id that a shell would run is none of them.
+    """
+    host = make_host(serve, (app := gateway.cluster.new_app(), f"{app}$(reboot)", f"{app} b"))
+    (tmp_path / "script").write_text(completion.script("bash") + TAB)
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "SMARTGW_ENDPOINT": f"127.0.0.1:{gateway.internal_port}",
+        "SMARTGW_TOKEN": gateway.operator_token(),
+    }
+
+    def tab(*words: str) -> list[str]:
+        argv = ["bash", "--norc", str(tmp_path / "script"), "smartgw", *words]
+        done = subprocess.run(
+            argv, capture_output=True, text=True, env=environment, timeout=PATIENCE
+        )
+        assert done.stderr == ""
+        return done.stdout.split("\n")[:-1]
+
+    assert tab("apps", "su") == ["suspend"]
+    assert tab("status", "--ho") == ["--hosts"]
+    assert tab("apps", "show", app) == [app]
+    assert tab("drain", "--host", host.host_id) == [host.host_id]
+
+
+@pytest.mark.parametrize("shell", completion.SHELLS)
+def test_scripts_can_be_read(shell: str) -> None:
+    """17.23: each shell reads its script, where it is installed."""
+    script = completion.script(shell)
+    assert "smartgw completion apps" in script
+    program = find_binary(shell)
+    done = subprocess.run([program, "-n"], input=script, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")

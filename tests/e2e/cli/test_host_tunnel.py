@@ -1,0 +1,155 @@
+"""13: `smartgw host --tunnel` serves an app without an open port, on an install without a bus."""
+
+import json
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli import main
+from smartgw_hosts import keyfile
+from tests.support.cli.host import host
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import node_example, over_tls
+from tests.support.upstreams import Upstream, serve
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A gateway that takes tunnels over TLS, and an app."""
+
+    cluster: Cluster
+    gateway: Gateway
+    app: Upstream
+    url: str
+    pin: str
+
+    def enrol(self, name: str, key: Path) -> str:
+        """Enrol a new key for an app and a host of this name. Return the app's hostname."""
+        public = keyfile.generate(key).public_key.text
+        entry = self.cluster.entry(name, [name])
+        self.cluster.enrol(entry.replace(identity_of(name).public_key.text, public))
+        return f"{name}.{BASE_DOMAIN}"
+
+    def serves(self, hostname: str) -> bool:
+        """Whether the app answers."""
+        return self.gateway.ask(hostname).status == 200
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+    nats = Nats(jetstream=True).start()
+    changes, url, pin = over_tls(tmp_path_factory.mktemp("cluster"))
+    cluster, app = Cluster(nats=nats), Upstream(serve)
+    try:
+        gateway = cluster.gateway({**changes, "state": {"bucket": BUCKET}})
+        yield Place(cluster, gateway, app, url, pin)
+    finally:
+        cluster.stop()
+        nats.stop()
+        app.close()
+
+
+def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: Path) -> None:
+    """13.4: over TLS with the key of the cluster; with another key nothing is sent."""
+    key = tmp_path / "far.seed"
+    hostname = place.enrol("far", key)
+    argv = (place.app.address, "--app", "far", "--id", "far", "--key", str(key))
+    other = keyfile.load(key).public_key.text
+    with host(*argv, "--tunnel", place.url, SMARTGW_HOST_PIN=other) as process:
+        assert process.stderr is not None
+        assert any("does not prove the pinned key" in line for line in process.stderr)
+        assert not place.serves(hostname)
+    with host(*argv, "--tunnel", place.url, "--pin", place.pin) as process:
+        wait_until(lambda: place.serves(hostname))
+        process.terminate()
+        assert process.wait() == 0
+
+
+def test_a_check_says_what_is_wrong(
+    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.3, 17.31: it opens a tunnel and leaves again, and names the remedy for a refusal."""
+    key = tmp_path / "checked.seed"
+    place.enrol("checked", key)
+    argv = ["host", place.app.address, "--app", "checked", "--key", str(key), "--check"]
+    argv += ["--tunnel", place.url, "--pin", place.pin]
+    assert main([*argv, "--id", "checked"]) == 0
+    assert f"ok      tunnel      {place.url} accepts this host" in capsys.readouterr().out
+    # 1.5: it has left, so nothing is wrong.
+    wait_until(lambda: place.gateway.reason("checked") == "left")
+    assert main([*argv, "--id", "unchecked"]) == 1
+    output = capsys.readouterr().out
+    assert "403 not_enrolled: no such host is enrolled with this key" in output
+    assert "enrol the host with this key: smartgw enrol" in output
+
+
+def test_one_string_is_a_whole_host(
+    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5: it enrols one host, for good. Taking the token back ends that host's tunnels."""
+    hostname = f"joined.{BASE_DOMAIN}"
+    at = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}", "--json")
+    assert main(["enrol", "--token", "--app", "joined", *at]) == 0
+    made = json.loads(capsys.readouterr().out)
+    assert main(["enrol", "--token", "--app", "joined", *at[:2]]) == 0
+    command = capsys.readouterr().out.partition("\n\n")[0]
+    # A shell takes the command as it is printed, in two lines.
+    shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
+    words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
+    assert re.fullmatch(r"host\n--to\nhttp://\S+\n--join=smartgw-join:\S+\n", words)
+    argv = ("--to", place.app.address, "--join", made["join"])
+    with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
+        wait_until(lambda: place.serves(hostname))
+    with host(*argv, XDG_STATE_HOME=str(tmp_path / "second")) as process:
+        assert process.stderr is not None
+        assert any("token_over" in line for line in process.stderr)
+    with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
+        wait_until(lambda: place.serves(hostname))
+        assert main(["enrol", made["token_id"], "--token", "--remove", *at]) == 0
+        wait_until(lambda: not place.serves(hostname))
+
+
+@pytest.mark.needs("node")
+def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None:
+    """13.2: the example of the documentation, on the HTTP/2 server of Node.js."""
+    key = tmp_path / "node.seed"
+    hostname = place.enrol("node", key)
+    variables = {"GATEWAY": place.url, "PIN": place.pin, "HOST": "node", "APP": "node"}
+    process = subprocess.Popen(
+        ["node", "-e", node_example()], env={**os.environ, **variables, "KEY_FILE": str(key)}
+    )
+    try:
+        wait_until(lambda: place.gateway.ask(hostname).body == b"hello from node\n")
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.parametrize(
+    ("argv", "wanted"),
+    [
+        (["--tunnel", "https://gw.example"], "needed with --tunnel: --app, --id, --key"),
+        (["--join", "smartgw-join:bm90aGluZw"], "it is no join string"),
+        (
+            *(["--tunnel", "https://a.example", "--app", "a", "--id", "a", "--key", "a", "--raw"],),
+            "--raw does not go with --tunnel: requests come as HTTP/2",
+        ),
+    ],
+)
+def test_it_says_what_is_missing(
+    argv: list[str], wanted: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5: a wrong string is named, and nothing of it shown."""
+    with pytest.raises(SystemExit) as ended:
+        main(["host", "http://127.0.0.1:1", *argv])
+    error = capsys.readouterr().err
+    assert ended.value.code == 2
+    assert wanted in " ".join(error.split())
+    assert "bm90aGluZw" not in error

@@ -1,0 +1,86 @@
+"""`smartgw rules APP --try FILE --log LOG` on the access log of a real gateway."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw import cli
+from tests.support.gateway import Host, wait_until
+from tests.support.plugin_gateway import Plugged
+
+BEFORE: dict[str, Any] = {
+    "routes": [
+        {"name": "all"},
+        {"name": "api", "match": [{"prefix": "/api"}]},
+        {"name": "item", "match": [{"path": "/api/{id}", "methods": ["GET"]}]},
+        {"name": "curl", "match": [{"prefix": "/", "headers": {"User-Agent": "curl/*"}}]},
+    ]
+}
+AFTER: dict[str, Any] = {
+    "routes": [
+        {"name": "api", "match": [{"prefix": "/api"}]},
+        {"name": "item", "match": [{"path": "/api/{id}", "methods": ["GET", "POST"]}]},
+        {"name": "admin", "match": [{"path": "/api/admin", "methods": ["PUT"]}], "priority": 1},
+        {"name": "curl", "match": [{"headers": {"User-Agent": "curl/8*"}}]},
+        {
+            "name": "docs",
+            "match": [{"prefix": "/docs", "methods": ["GET"]}],
+            "plugins": [{"respond": {}}],
+        },
+    ]
+}
+PATHS = ("/", "/api", "/api/", "/api/7", "/api/admin", "/api/7/x", "/%61pi/7", "/docs/a", "/a/../b")
+REQUESTS = [*product(("GET", "POST", "PUT"), PATHS, ("curl/7.88.1", "curl/8.1", "Mozilla/5.0"))]
+
+
+def run(plugged: Plugged, host: Host, name: str) -> list[dict[str, Any]]:
+    """Send all requests. Return their lines in the access log."""
+    for number, (method, path, agent) in enumerate(REQUESTS):
+        fields = f"User-Agent: {agent}", f"X-Request-Id: {name}-{number}"
+        plugged.gateway.ask(host.hostname, path, method, *fields)
+
+    def lines() -> list[dict[str, Any]]:
+        texts = [text for text in plugged.log.read_text().splitlines() if f'"{name}-' in text]
+        return [json.loads(text) for text in texts]
+
+    wait_until(lambda: len(lines()) == len(REQUESTS))
+    return lines()
+
+
+def test_a_trial_names_what_goes_elsewhere(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """15.8: exactly the requests that get another route when the run is repeated."""
+    with Plugged(tmp_path) as plugged:
+        host = plugged.app(BEFORE)
+        first = run(plugged, host, "first")
+        (tmp_path / "after.json").write_text(json.dumps(AFTER))
+        files = ("--try", str(tmp_path / "after.json"), "--log", str(plugged.log))
+        assert cli.main(["rules", host.app, *files, "--json"]) == 0
+        told = json.loads(capsys.readouterr().out)
+        plugged.put(host.app, "/rules", AFTER)
+        second = run(plugged, host, "second")
+    moved = Counter(
+        (f"{old['method']} {old['hostname']}{old['target']}", *outcome)
+        for old, new in zip(first, second, strict=True)
+        if len(set(outcome := [line["route"] or line["reason"] for line in (old, new)])) > 1
+    )
+    assert len(moved) > 10
+    found = {
+        (one["request"], one["before"], one["after"]): one["count"] for one in told["elsewhere"]
+    }
+    assert (found, told["unsure"], told["requests"]) == (moved, 0, len(REQUESTS))
+
+
+def test_the_order_names_the_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """15.8: a closed path does not look as if the hosts served it."""
+    (tmp_path / "after.json").write_text(json.dumps(AFTER))
+    assert cli.main(["rules", "shop", "--try", str(tmp_path / "after.json")]) == 0
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]
+    assert line.split()[-2:] == ["respond", "hosts"]

@@ -1,0 +1,65 @@
+"""Commands that ask the gateways of a real demo, all of them and with one that is gone."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli import main
+from tests.support.demo import Demo, is_open
+from tests.support.gateway import wait_until
+
+ASKING = (
+    *(
+        "status",
+        "status --gateways --hosts --apps",
+        "hosts",
+        "hosts --state healthy",
+        "apps",
+        "apps show shop",
+        "owner shop blog",
+    ),
+    *("owner --forecast --add eu-9", "explain shop.smart-app.localhost", "zones", "enrol"),
+    *(
+        "explain https://shop.smart-app.localhost/a?b=1 --method POST",
+        "dig shop.smart-app.localhost",
+    ),
+    *("zones show smart-app.localhost", "explain nobody.smart-app.localhost"),
+)
+
+
+def test_all_and_all_but_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """12.4: Output fits 80 columns. When one of several gateways is gone, every command that
+    asks them shows what the others say, names that one with the reason, and ends with 1.
+    """
+    for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
+        monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
+
+    def smartgw(words: str) -> tuple[int, str, str]:
+        code = main([*words.split(), "--dir", str(tmp_path)])
+        return code, *capsys.readouterr()
+
+    with Demo(tmp_path, "--clusters", "2", "--hosts", "1", "--port", "0") as demo:
+        gone, there = demo.ready().facts()["clusters"]
+        for words in ASKING:
+            code, out, err = smartgw(words)
+            assert (code, err) == (0, ""), words
+            assert max(map(len, out.splitlines())) <= 80, out
+            assert "\x1b" not in out
+        os.kill(gone["pids"]["gateway"][0], signal.SIGKILL)
+        wait_until(lambda: not is_open(gone["internal"]), what="the gateway's end")
+        for words in ASKING:
+            code, out, err = smartgw(words)
+            named = f"no gateway answers at {gone['internal']} (Connection refused)"
+            assert (code, err) == (1, f"smartgw {words.split()[0]}: {named}\n"), words
+            assert max(map(len, out.splitlines())) <= 80, out
+            if words == "hosts" or "--hosts" in words:
+                assert f"{there['id']}-1" in out
+                assert f"{gone['id']}-1" not in out
+        # A change is made, by whoever is there: who reads the exit code must not make it again.
+        assert smartgw("apps suspend shop")[0] == 0
+        unknown = f"no host {gone['id']}-1 is known to the gateways that answer\n"
+        assert smartgw(f"hosts {gone['id']}-1")[2].endswith(unknown)

@@ -1,0 +1,94 @@
+"""17.22: `smartgw top` shows the views of the page in a terminal, and changes nothing."""
+
+import asyncio
+import sys
+from collections.abc import Callable, Sequence
+
+import pytest
+from textual.widgets import Static
+
+from smartgw import cli
+from smartgw.cli.endpoint import ApiEndpoint
+from smartgw.cli.top_screen import Rows, Sheet, Top
+from smartgw.cli.top_views import Lasting, ViewRow, arranged
+from tests.support.gateway import Gateway, MakeHost
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import serve
+
+
+async def until(there: Callable[[], bool]) -> None:
+    """Return when the screen is as wanted."""
+    async with asyncio.timeout(PATIENCE):
+        while not there():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+async def test_by_keys_alone(gateway: Gateway, make_host: MakeHost) -> None:
+    """17.22: The arrows choose a view and a row, `/` filters, `s` sorts and Enter shows more. Below
+    the rows stands the command that would change one. What a host says of itself is no markup.
+    """
+    app = gateway.cluster.new_app()
+    hosts = [make_host(serve, (app, f"[red]{app}")) for _ in range(2)]
+    printed: list[Sequence[str]] = []
+    endpoint = ApiEndpoint(f"127.0.0.1:{gateway.internal_port}", gateway.operator_token())
+    top = Top([endpoint], lambda words: printed.append(words) or "all of it")  # type: ignore[func-returns-value]
+
+    def first_cells() -> list[str]:
+        table = top.query_one(Rows)
+        return [str(table.get_row_at(row)[0]) for row in range(table.row_count)]
+
+    def about() -> str:
+        return str(top.query_one("#about", Static).content)
+
+    async with top.run_test(size=(80, 24)) as pilot:
+        await pilot.press("right")
+        await pilot.press("slash", *app, "enter")
+        await until(lambda: first_cells() == [f"[red]{app}", app])
+        await pilot.press("down")
+        await until(lambda: f"smartgw apps set {app}" in about())
+        await pilot.press("right", "s")
+        await until(lambda: {host.host_id for host in hosts} <= {*first_cells()})
+        assert first_cells() == sorted(first_cells(), key=str.casefold)
+        # By which column they are sorted can be seen (k9s 3768).
+        heads = [str(column.label) for column in top.query_one(Rows).ordered_columns]
+        assert heads[:2] == ["HOST ▲", "CLUSTER"]
+        await pilot.press("slash", *hosts[0].host_id, "enter")
+        await until(lambda: f"smartgw drain --host {hosts[0].host_id}" in about())
+        await pilot.press("enter")
+        await until(lambda: bool(printed))
+        assert printed == [("hosts", hosts[0].host_id)]
+        assert isinstance(top.screen, Sheet)
+        await pilot.press("escape", "q")
+
+
+def test_without_its_extra(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """17.22: without Textual it says what to install, and what works without."""
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setitem(sys.modules, "textual", None)
+    assert cli.main(["top"]) == 1
+    said = capsys.readouterr().err
+    assert "[terminal]" in said
+    assert "smartgw status --watch" in said
+
+
+def row(key: str, seconds: float, count: str, *, wrong: bool = False) -> ViewRow:
+    return ViewRow(key, wrong, (key, Lasting(seconds), count), f"{key} is here")
+
+
+def test_rows_in_order() -> None:
+    """17.22: What is wrong is first. Durations and numbers are sorted as such, not as texts."""
+    rows = [
+        row("b", 7_200, "9 of 10"),
+        row("a", 540, "10 of 10", wrong=True),
+        row("c", 541, "1,204"),
+    ]
+
+    def keys(words: str, column: int | None) -> str:
+        return "".join(one.key for one in arranged(rows, words, column))
+
+    assert keys("", None) == "abc"
+    assert [keys("", column) for column in range(3)] == ["abc", "acb", "bac"]
+    assert keys("HERE b", None) == "b"
+    assert keys("nothing", 1) == ""

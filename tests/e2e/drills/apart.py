@@ -1,0 +1,121 @@
+"""A gateway apart with many apps, whose NATS user has no rights to the bucket.
+
+`python -m tests.e2e.drills.apart [--apps N]`. Measures how soon changes are in force there and how
+many bytes they take. Then it searches its files and its memory for the names of another tenant.
+"""
+
+import argparse
+import contextlib
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+
+from smartgw.state.records import App
+from tests.e2e.drills.registered import Asked, fill
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.nats_keys import make_key
+from tests.support.servers import Nats
+from tests.support.tenant_gateways import Platform, platform_of
+
+OWN, FOREIGN = "ownname", "foreignname"
+USERS = """
+no_auth_user: others
+authorization { users: [
+  { user: others, password: others }
+  { nkey: %s, permissions: {
+    publish: { deny: ">" }
+    subscribe: { allow: "smartgw.c1.host.*.*", deny: "smartgw.c1.host.host-1.*" }
+  } }
+] }
+"""
+
+
+def apps(name: str, count: int) -> Iterator[App]:
+    for number in range(count):
+        yield App(f"{name}-{number}", hostnames=(f"www.{name}-{number}.example",), tenant=name)
+
+
+def contents(gateway: Gateway) -> Iterator[bytes]:
+    """Yield the files of a gateway, and all memory that its process can write."""
+    yield from (path.read_bytes() for path in gateway.folder.rglob("*") if path.is_file())
+    process = Path(f"/proc/{gateway.pid}")
+    with (process / "mem").open("rb", buffering=0) as memory:
+        for line in (process / "maps").read_text().splitlines():
+            if line.split()[1].startswith("rw"):
+                start, end = (int(word, 16) for word in line.split()[0].split("-"))
+                with contextlib.suppress(OSError):  # it was freed meanwhile
+                    memory.seek(start)
+                    yield memory.read(end - start)
+
+
+def received(gateway: Gateway) -> int:
+    return int(json.loads(gateway.internal("/api/v3/status")[1])["shared"]["received_bytes"])
+
+
+def patiently(condition: Callable[[], bool], what: str) -> None:
+    """Wait for long work, without keeping a gateway from it."""
+
+    def after_a_while() -> bool:
+        time.sleep(1)
+        return condition()
+
+    begun = time.monotonic()
+    wait_until(after_a_while, 600, what)
+    print(f"{what} after {time.monotonic() - begun:.0f} s", flush=True)
+
+
+def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str, bool]:
+    cluster = platform.cluster
+    host, _ = (cluster.host(app=f"{name}-0") for name in (OWN, FOREIGN))
+    platform.gateway.kill()
+    fill(cluster, chain(apps(OWN, count), apps(FOREIGN, 1_000)))
+    platform.gateway.spawn()
+    patiently(platform.gateway.ready, "the source has read the bucket")
+    edge = platform.apart("edge-1", OWN, bus={"nkey_seed_file": str(seed)})
+    cluster.gateways.append(edge)
+    edge.spawn()
+    patiently(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
+    wait_until(lambda: edge.ask(host.hostname).status == 200)
+    whole, asked, seconds, sizes = received(edge), Asked(edge), [], []
+    for number in range(1, changes + 1):
+        before, begun = received(edge), time.monotonic()
+        for name in (OWN, FOREIGN):
+            platform.done("PUT", f"apps/{name}-{number}", {"tenant": name, "state": "suspended"})
+        asked.wait(f"{OWN}-{number}.{BASE_DOMAIN}")
+        seconds.append(time.monotonic() - begun)
+        sizes.append(received(edge) - before)
+    found = dict.fromkeys((OWN, FOREIGN), 0)
+    for data in contents(edge):
+        for name in found:
+            found[name] += data.count(name.encode()) + data.count(name.encode().hex().encode())
+    refused = cluster.nats.log().count("Violation")
+    figure = (
+        f"{count:,} apps: changes in force in {statistics.median(seconds):.2f} s, at most "
+        f"{max(seconds):.2f} s; at most {max(sizes):,} of {whole:,} bytes; on its disk and in its "
+        f"memory {found[OWN]:,} own names and {found[FOREIGN]} foreign; {refused} refused by NATS"
+    )
+    private = found[OWN] > 0 and not found[FOREIGN] and not refused
+    return figure, private and max(seconds) <= 2 and 100 * max(sizes) <= whole
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill and print its figure."""
+    parser = argparse.ArgumentParser("apart", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--apps", type=int, default=100_000)
+    parser.add_argument("--changes", type=int, default=30)
+    args = parser.parse_args(argv)
+    with tempfile.TemporaryDirectory() as folder:
+        seed = Path(folder) / "bus.seed"
+        with platform_of(nats=Nats(USERS % make_key(seed), jetstream=True)) as platform:
+            figure, good = drill(platform, seed, args.apps, args.changes)
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,72 @@
+"""Bad plugins under load (contract 15.14): `python -m tests.e2e.drills.bad_plugins [REQUESTS [NAME
+...]]`.
+
+Sends so many requests through each kind of bad plugin, and others to an app beside it. Ends with
+how many got past a plugin, and how many of the others failed. Their p99 is compared with that
+beside an app that is closed by `respond`.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.support.gateway import Host
+from tests.support.plugin_gateway import BAD, Plugged
+
+CLIENTS = 4
+
+
+def ask(plugged: Plugged, host: Host, count: int, statuses: list[int]) -> None:
+    """Send requests one after the other on one connection."""
+    with plugged.gateway.downstream() as client:
+        for _ in range(count):
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            statuses.append(client.answer("GET").status)
+
+
+def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[int], int, float]:
+    """Return the statuses of an app, and failures and p99 of a quiet one at the same time."""
+    statuses: list[int] = []
+    threads = [
+        threading.Thread(target=ask, args=(plugged, host, count // CLIENTS, statuses))
+        for _ in range(CLIENTS)
+    ]
+    for thread in threads:
+        thread.start()
+    took: list[float] = []
+    failed = 0
+    while any(thread.is_alive() for thread in threads) or len(took) < 100:
+        begun = time.perf_counter()
+        failed += plugged.gateway.ask(quiet.hostname).status != 200
+        took.append(time.perf_counter() - begun)
+    return statuses, failed, sorted(took)[len(took) * 99 // 100]
+
+
+def main(count: int, names: Sequence[str]) -> int:
+    """Return 1 if a request got past a plugin, or one of the others failed."""
+    past = failures = 0
+    settings = {"rates": {"requests": 10_000_000}, "log": {"access": "off"}}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Plugged(Path(folder), settings, timeout=0.05) as plugged,
+    ):
+        quiet = plugged.app([])
+        usual = beside(plugged, quiet, plugged.app([{"respond": {}}]), count)[2]
+        for name in names:
+            host = plugged.bad_app(name)
+            statuses, failed, p99 = beside(plugged, quiet, host, count)
+            wrong = len(host.upstream.requests) + sum(status != 503 for status in statuses)
+            past, failures = past + wrong, failures + failed
+            told = f"{wrong} past it, {failed} others failed, their p99 {p99 / usual:.1f}x"
+            print(f"{name:8} {len(statuses):6,} requests, {told}", flush=True)
+    print(f"{past} past a plugin, {failures} others failed")
+    return 1 if past or failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000, sys.argv[2:] or [*BAD]))

@@ -1,0 +1,141 @@
+"""Programs beside a real demo: apps, sidecars, the command line; all end with the block.
+
+Owns how they are started and ended, and what they print. Says nothing of what is tried with them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from tests.support.demo import Demo, is_open
+from tests.support.gateway import wait_until
+from tests.support.servers import die_with
+
+SERVED = 90.0
+"""Seconds after which a host that is not served is taken for a fault."""
+
+
+class Program:
+    """A program in a process group of its own, with what it has printed."""
+
+    def __init__(
+        self, folder: Path, argv: Sequence[str], variables: Mapping[str, str] | None = None
+    ) -> None:
+        parent = os.getpid()
+        self.log = folder / f"{Path(argv[0]).name}-{os.urandom(4).hex()}.log"
+        with open(self.log, "wb") as log:
+            self.process = subprocess.Popen(
+                argv,
+                cwd=folder,
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), **(variables or {})},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=lambda: die_with(parent),
+            )
+
+    def printed(self) -> str:
+        """All that it has said so far."""
+        return self.log.read_text(errors="replace")
+
+    def listens(self, port: int) -> Self:
+        """Wait until it takes connections."""
+
+        def ready() -> bool:
+            assert self.process.poll() is None, self.printed()[-2000:]
+            return is_open(f"127.0.0.1:{port}")
+
+        wait_until(ready, within=SERVED, what=self.printed)
+        return self
+
+    def says(self, text: str) -> Self:
+        """Wait until it has printed a text."""
+
+        def ready() -> bool:
+            assert self.process.poll() is None, self.printed()[-2000:]
+            return text in self.printed()
+
+        wait_until(ready, within=SERVED, what=self.printed)
+        return self
+
+    def end(self) -> None:
+        """End it with all that it has started."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+
+class Beside:
+    """A demo of three clusters in a folder, and programs that end before it does."""
+
+    def __init__(self, folder: Path, *options: str) -> None:
+        self.folder = folder
+        self._demo = Demo(folder / "demo", "--port", "0", "--hosts", "1", *options)
+        self._programs: list[Program] = []
+
+    def __enter__(self) -> Self:
+        self._demo.ready()
+        self.facts: dict[str, Any] = self._demo.facts()
+        self.clusters: dict[str, dict[str, Any]] = {
+            one["id"]: one for one in self.facts["clusters"]
+        }
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.end(*self._programs)
+        self._demo.__exit__(kind, error, trace)
+
+    def start(
+        self,
+        argv: Sequence[str],
+        variables: Mapping[str, str] | None = None,
+        folder: Path | None = None,
+    ) -> Program:
+        """Start a program in the folder, or in another one."""
+        program = Program(folder or self.folder, argv, variables)
+        self._programs.append(program)
+        return program
+
+    def end(self, *programs: Program) -> None:
+        """End programs, the last ones first."""
+        for program in reversed(programs):
+            program.end()
+            self._programs.remove(program)
+
+    def host(self, app: str, port: int, *options: str) -> Program:
+        """Have a sidecar serve an app that listens at a port, and wait until it is in the demo."""
+        argv = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{port}"]
+        argv += ["--app", app, "--dir", str(self.folder / "demo"), *options]
+        return self.start(argv).says(f"http://{app}.")
+
+    def smartgw(self, *argv: str) -> subprocess.CompletedProcess[str]:
+        """Run a command as the operator of the demo."""
+        command = [sys.executable, "-m", "smartgw", *argv, "--dir", str(self.folder / "demo")]
+        return subprocess.run(command, capture_output=True, text=True, timeout=SERVED)
+
+    def state(self, host_id: str) -> str:
+        """Return the state of a host as its gateway tells it; empty for an unknown one."""
+        told = json.loads(self.smartgw("hosts", host_id, "--json").stdout)
+        return "".join(host["state"] for one in told["gateways"] for host in one["hosts"])
+
+    def trust(self, network: str) -> None:
+        """Have all gateways believe what balancers of a network tell of their clients."""
+        for cluster_id, cluster in self.clusters.items():
+            with open(self.folder / "demo" / f"{cluster_id}-gateway.toml", "a") as file:
+                file.write(f"\n[proxy]\ntrusted = {json.dumps([network])}\n")
+            os.kill(cluster["pids"]["gateway"][0], signal.SIGHUP)

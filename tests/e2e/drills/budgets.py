@@ -1,0 +1,294 @@
+"""Budgets and credentials while things go wrong: `python -m tests.e2e.drills.budgets PART`.
+
+The parts are in `PARTS`. Each prints its figure last, and fails if its promise does not hold.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from itertools import cycle, islice, product
+from pathlib import Path
+
+from tests.support.api import issuer as issuing
+from tests.support.api.services import reason
+from tests.support.api_keys import change_key, make_key, register
+from tests.support.budget_gateway import CHAT, Metered, model, stream
+from tests.support.federation import Federation
+from tests.support.gateway import USUAL, Gateway, Host, wait_until
+from tests.support.generations import QUICK, end, exit_code
+from tests.support.raw_http import Answer
+from tests.support.servers import Valkey
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+
+Part = Callable[[Path], tuple[str, bool]]
+"""Gets an empty folder. Returns the figure, and whether the promise holds."""
+
+HELLO = b'{"max_tokens": 1000, "messages": [{"role": "user", "content": "hi"}]}'
+WITHIN = 2.0
+_EVENT = b'data: {"choices": [{"delta": {}}]}\n\n'
+
+
+def burst(folder: Path) -> tuple[str, bool]:
+    """Send 200 calls at once to two gateways of two workers, with a bucket of 20,000."""
+    gate, size, day = threading.Event(), 20_000, 1_000_000
+
+    def slow(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        gate.wait()
+        connection.reply(b'{"usage": {"prompt_tokens": 20, "completion_tokens": 30}}')
+
+    with ExitStack() as stack:
+        valkey = stack.enter_context(Valkey())
+        settings = {"store": {"servers": [valkey.url]}, "processes": {"workers": 2}}
+        metered = stack.enter_context(Metered(folder, settings))
+        # The day does not refill, so it shows each unit.
+        host = metered.app(each(slow), budget={"app": size, "caller": size, "day": day})
+        metered.cluster.gateway(settings)
+        metered.cluster.wait_healthy(host)
+        pool = stack.enter_context(ThreadPoolExecutor(200))
+        stack.callback(gate.set)
+        began, got = time.monotonic(), host.upstream.requests
+        calls = [pool.submit(_call, one, host) for one in metered.cluster.gateways * 100]
+        wait_until(lambda: sum(call.done() for call in calls) + len(got) == len(calls))
+        most = size + int((time.monotonic() - began) * size / 60)
+        reserved = day - metered.left(host, "caller-day")
+        gate.set()
+        statuses = Counter(call.result().status for call in calls)
+        wait_until(lambda: metered.left(host, "caller-day") == day - 50 * len(got))
+    good = size * 0.9 < reserved <= most and statuses == {200: len(got), 429: 200 - len(got)}
+    return f"{reserved:,} of at most {most:,} reserved, {len(got)} calls cost 50 each", good
+
+
+def store(folder: Path) -> tuple[str, bool]:
+    """Take the Valkey away in each way, with the usual time for its answers."""
+    told, good = [], True
+    usual = USUAL["store"]
+    assert isinstance(usual, Mapping)
+    with (
+        Valkey() as valkey,
+        Metered(folder, {"store": {**usual, "servers": [valkey.url]}}) as metered,
+    ):
+        gateway, host, free = metered.gateway, metered.app(), metered.cluster.host()
+        rights = partial(valkey.ask, "ACL SETUSER default")
+        faults: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
+            "stopped": (valkey.terminate, valkey.start),
+            "frozen": (valkey.freeze, valkey.thaw),
+            "no scripts": (partial(rights, "-@scripting"), partial(rights, "+@all")),
+            "killed, then empty": (valkey.kill, valkey.start),
+        }
+        for name, (begin, mend) in faults.items():
+            wait_until(lambda: _call(gateway, host).status == 200)
+            heard, wrong = len(host.upstream.requests), 0
+            begin()
+            for _ in range(200):
+                refused = _call(gateway, host)
+                wrong += (refused.status, reason(refused)) != (503, "counters_unavailable")
+                wrong += gateway.ask(free.hostname).status != 200
+                time.sleep(0.02)
+            wait_until(lambda: b"limiter_down" in gateway.internal("/readyz")[1])
+            wrong += len(host.upstream.requests) - heard
+            mend()
+            back = time.monotonic()
+            wait_until(lambda: _call(gateway, host).status == 200)
+            took = time.monotonic() - back
+            told.append(f"{name}: {wrong} of 400 wrong, good after {took:.1f} s")
+            good = good and not wrong and took <= WITHIN
+    return "; ".join(told), good
+
+
+def secrets(folder: Path) -> tuple[str, bool]:
+    """Make 1,000 calls of every fate, and search all that is kept or told for their credentials."""
+    settings = issuing.settings(folder)
+    settings["auth"]["issuer"][0]["roles"] = ["caller"]
+    settings["log"] |= {"access": str(folder / "access.log"), "level": "debug"}
+    settings["state"]["dir"] = str(folder / "state")
+    # Its journal has every key and value that was ever written.
+    with (
+        Valkey("--appendonly", "yes") as valkey,
+        Metered(folder, {**settings, **QUICK, "store": {"servers": [valkey.url]}}) as metered,
+    ):
+        gateway, callers = metered.gateway, ["keys", {"issuer": issuing.NAME, "role": "invoker"}]
+        gateway.internal("/metrics/apps")
+        served = metered.app(callers=callers)
+        poor = metered.app(callers=callers, budget={"day": 1_090})
+        crashed = metered.app(each(_crash), callers=callers, budget={"app": None, "caller": None})
+        key_id, key = make_key(gateway, "*")
+        revoked_id, revoked = make_key(gateway, "*")
+        change_key(gateway, "DELETE", revoked_id)
+        token = partial(issuing.token, "caller", roles="invoker")
+        valid = [key, change_key(gateway, "POST", f"{key_id}/rotate", {})["key"], token()]
+        expired = make_key(gateway, "*", expires="2020-01-01T00:00:00Z")[1]
+        fates = (
+            *((served, valid), (poor, valid), (crashed, valid)),
+            (served, [key[:-1], token(kid="k2"), "a-canary-of-no-known-form-at-all"]),
+            (served, [expired, revoked, token(exp=1)]),
+            (served, [make_key(gateway, "other")[1], token(roles="guest")]),
+            (metered.cluster.host(), [key]),
+        )
+        answers = [
+            _call(gateway, host, field + text)
+            for host, texts in fates
+            for field, text in islice(
+                cycle(product(("Authorization: Bearer ", "X-Api-Key: ", "Api-Key: "), texts)), 1_000
+            )
+        ]
+        kept = [answer.head + answer.body for answer in answers]
+        kept += [one.head for host, _ in fates for one in host.upstream.requests]
+        kept += _told(gateway, f"explain?host={served.hostname}&path=/v1/models&key={key_id}")
+        end(gateway)
+        valkey.terminate()
+        for place in (folder, gateway.folder, metered.nats.folder, valkey.folder):
+            kept += [path.read_bytes() for path in place.rglob("*") if path.is_file()]
+    everything = b"\n".join(kept)
+    hits = sum(everything.count(text[-24:-8].encode()) for _, texts in fates for text in texts)
+    statuses = Counter(answer.status for answer in answers)
+    figure = f"{len(answers):,} calls {dict(statuses)}: {hits} hits in {len(everything) >> 20} MiB"
+    return figure, not hits and statuses.keys() >= {200, 401, 403, 429, 502}
+
+
+def _crash(connection: Connection, request: Request) -> None:
+    connection.reset()
+
+
+def _told(gateway: Gateway, explain: str) -> Iterator[bytes]:
+    """Yield all that a gateway tells its operators."""
+    names = ("status", "keys", "requests", "problems", "events", "usage", explain)
+    for path in ("/metrics", "/metrics/apps", "/readyz", *(f"/api/v3/{name}" for name in names)):
+        status, body = gateway.internal(path)
+        assert status == 200, (path, body)
+        yield body
+
+
+def revoked(folder: Path) -> tuple[str, bool]:
+    """Revoke 21 keys, at three clusters in turn. Each has a WebSocket open at all of them."""
+
+    def serve(connection: Connection, request: Request) -> None:
+        if request.one("upgrade"):
+            accept(connection, request)
+            connection.ended()
+        else:
+            model(connection, request)
+
+    slowest = 0.0
+    with Federation(folder, ("c1", "c2", "c3"), jetstream=True) as three:
+        gateways = [*three.gateways.values()]
+        register(gateways[0], "app-1", callers=["keys"])
+        host, *_ = [three.host(cluster, "app-1", each(serve)) for cluster in three.gateways]
+
+        def all_answer(field: str, status: int) -> None:
+            wait_until(lambda: all(_call(one, host, field).status == status for one in gateways))
+
+        for revoking in gateways * 7:
+            key_id, key = make_key(revoking, host.app)
+            field = f"X-Api-Key: {key}"
+            all_answer(field, 200)
+            handshake = f"{HANDSHAKE.format(hostname=host.hostname)[:-2]}{field}\r\n\r\n"
+            with ExitStack() as stack:
+                clients = [stack.enter_context(one.downstream()) for one in gateways]
+                for client in clients:
+                    client.send(handshake.encode())
+                    assert client.answer().status == 101
+                began = time.monotonic()
+                change_key(revoking, "DELETE", key_id)
+                all_answer(field, 401)
+                assert all(client.rest().startswith(b"\x88") for client in clients)
+                slowest = max(slowest, time.monotonic() - began)
+    return f"refused and closed everywhere after {slowest:.2f} s at most", slowest <= WITHIN
+
+
+def _paced(connection: Connection, request: Request) -> None:
+    """Stream the `events` that a call asks for, two a second. Then stall, if it asks for that."""
+    asked = json.loads(connection.read_body(request).body)
+
+    def events() -> Iterator[bytes]:
+        for _ in range(asked["events"]):
+            time.sleep(0.5)
+            yield _EVENT
+
+    if asked.get("stall") == "within a body":
+        connection.send(b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"choices"')
+    else:
+        stream(connection, events(), whole="stall" not in asked)
+    if "stall" in asked:
+        connection.ended()
+
+
+def gaps(folder: Path) -> tuple[str, bool]:
+    """With a `gap` of 1 s, let a host stall in each place, and stream for two minutes."""
+    told, good = [], True
+    with Metered(folder) as metered:
+        host = metered.app(each(_paced), deadlines={"gap": 1})
+        for place, events in (("after its head", 0), ("within a body", 0), ("within a stream", 2)):
+            began = time.monotonic()
+            answer = metered.call(host, {"events": events, "stall": place})
+            took = time.monotonic() - began - events / 2
+            told.append(f"{place} after {took:.2f} s")
+            good = good and not answer.complete and 0.95 <= took <= 1.5
+        whole = _streams(metered.gateway, host, 240)
+    return f"cut {', '.join(told)}; 2 minutes {'whole' if whole else 'CUT'}", good and whole
+
+
+def restart(folder: Path) -> tuple[str, bool]:
+    """Restart two gateways in turn, each under 50 streams of 15 s and 100 short calls."""
+    settings = {"processes": {"unready_wait": 1}}
+    calls: list[Future[bool]] = []
+    with Metered(folder, settings) as metered, ThreadPoolExecutor(150) as pool:
+        gateways = metered.gateway, metered.cluster.gateway(settings)
+        host = metered.app(each(_paced))
+
+        def all_began() -> bool:
+            return len(host.upstream.requests) == len(calls)
+
+        for leaving, other in (gateways, gateways[::-1]):
+            calls += [pool.submit(_streams, leaving, host, 30) for _ in range(50)]
+            wait_until(all_began)
+            for number in range(100):
+                if number == 30:
+                    leaving.signal(signal.SIGTERM)
+                # As a load balancer chooses.
+                calls.append(pool.submit(_streams, leaving if leaving.ready() else other, host, 1))
+                time.sleep(0.05)
+            assert exit_code(leaving, 60) == 0
+            leaving.start()
+            metered.cluster.wait_healthy(host)
+        whole = sum(call.result() for call in calls)
+    return f"{whole} of {len(calls)} streams and short calls complete", whole == len(calls)
+
+
+def _streams(gateway: Gateway, host: Host, events: int) -> bool:
+    """Return whether a stream of so many events comes whole."""
+    call = json.dumps({"stream": True, "max_tokens": 100, "events": events}).encode()
+    answer = gateway.ask(host.hostname, CHAT, "POST", body=call)
+    return answer.complete and answer.body == _EVENT * events
+
+
+def _call(gateway: Gateway, host: Host, *fields: str) -> Answer:
+    return gateway.ask(host.hostname, CHAT, "POST", *fields, body=HELLO)
+
+
+PARTS = (burst, store, secrets, revoked, gaps, restart)
+
+
+def main(parts: tuple[Part, ...], names: list[str]) -> int:
+    """Run the named parts, or all."""
+    known, failed = {part.__name__: part for part in parts}, False
+    for name in names or known:
+        with tempfile.TemporaryDirectory(prefix="smartgw-budgets-") as folder:
+            figure, good = known[name](Path(folder))
+        print(f"{name}{'' if good else ' FAILED'}: {figure}", flush=True)
+        failed = failed or not good
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main(PARTS, sys.argv[1:]))

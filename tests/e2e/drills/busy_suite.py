@@ -1,0 +1,43 @@
+"""Runs the whole suite three times on two cores, beside three busy loops.
+
+`python -m tests.e2e.drills.busy_suite`. Takes most of an hour.
+"""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from functools import partial
+
+from tests.support.paths import REPO
+from tests.support.servers import die_with
+
+RUNS, LOOPS, CORES = 3, 3, 2
+
+
+def main() -> int:
+    """Run the drill; 0 if each run is green."""
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
+    with ExitStack() as stack:
+        for _ in range(LOOPS):
+            # Linux shares the cores out among sessions: in ours, all loops would count as one.
+            loop = subprocess.Popen(
+                [sys.executable, "-c", "while True: pass"],
+                start_new_session=True,
+                preexec_fn=partial(die_with, os.getpid()),
+            )
+            stack.callback(stack.enter_context(loop).kill)
+        for number in range(1, RUNS + 1):
+            suite = [sys.executable, "-m", "pytest"]
+            ran = subprocess.run(suite, cwd=REPO, stdout=subprocess.PIPE, text=True, check=False)
+            result = ran.stdout.splitlines()[-1].strip("= ")
+            if ran.returncode:
+                print(f"{ran.stdout}run {number} of {RUNS} failed: {result}")
+                return 1
+            print(f"run {number}: {result}", flush=True)
+    print(f"{RUNS} runs in a row are green beside {LOOPS} busy loops")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

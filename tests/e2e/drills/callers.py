@@ -1,0 +1,65 @@
+"""Callers of a new version (contract 15.12): `python -m tests.e2e.drills.callers [CALLERS]`.
+
+Three clusters send each caller to a version, which gets 5 of 100: all of them to the same one, also
+after a restart. With 10 of 100 the first ones are still there. Then no host of the new version is
+left. Ends with its share, and how many requests failed or went elsewhere.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.support.faulty_networks import answering_as
+from tests.support.gateway import Gateway
+from tests.support.rules_clusters import Ruled
+
+
+def main(count: int) -> int:
+    """Return 1 if the share is not 4 to 6 %, or a request was not where it must be."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Ruled(Path(folder), ("c1", "c2", "c3")) as clusters,
+        ThreadPoolExecutor(3) as pool,
+    ):
+        app = clusters.app("c1")
+        clusters.host("c1", app, answering_as("old"), version="1.9")
+        new = clusters.host("c1", app, answering_as("new"), version="2.0")
+        upstreams = {"v2": {"hosts": {"version": "2.*"}}}
+
+        def weigh(share: int) -> None:
+            to = {"hosts": 100 - share, "v2": share}
+            rules = {"routes": [{"name": "all", "to": to}], "upstreams": upstreams}
+            clusters.rule(app, rules, sticky={"header": "X-User"})
+
+        def versions(gateway: Gateway) -> list[str]:
+            """Where each caller is sent, empty if it got no answer."""
+            head = f"GET / HTTP/1.1\r\nHost: {clusters.hostname(app)}\r\nX-User: "
+            with gateway.downstream() as client:
+                found = []
+                for number in range(count):
+                    client.send(f"{head}{number}\r\n\r\n".encode())
+                    found.append(client.answer("GET").one("x-host-of"))
+                return found
+
+        weigh(5)
+        gateways = list(clusters.gateways.values())
+        first, *others = pool.map(versions, gateways)
+        share = first.count("new") / count
+        gateways[1].kill()
+        gateways[1].start()
+        others.append(versions(gateways[1]))
+        wrong = sum(one != other for some in others for one, other in zip(first, some, strict=True))
+        weigh(10)
+        later = versions(gateways[0])
+        wrong += sum(pair == ("new", "old") for pair in zip(first, later, strict=True))
+        new.upstream.kill()
+        wrong += sum(count - found.count("old") for found in pool.map(versions, gateways))
+    print(f"{share:.1%} of {count:,} callers at the new version, {wrong} failed or elsewhere")
+    return 0 if 0.04 <= share <= 0.06 and not wrong else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))

@@ -1,0 +1,329 @@
+"""Do six gateways order each certificate once, whoever is killed or frozen in an order?
+
+`python -m tests.e2e.drills.certificate_holders [--names 50] [--again 20]`. Three clusters of two
+gateways, with pebble as the authority. First all names are due at once. Then some are due again,
+and the holder of an order is killed or frozen at each of its steps. Every write of an order is seen
+on the bus: who wrote it, and whether it was stored.
+"""
+
+import argparse
+import asyncio
+import json
+import signal
+import ssl
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from pathlib import Path
+
+import nats
+from nats.aio.msg import Msg
+
+from smartgw.certificates.records import CertificateRecord
+from smartgw_certs.lease import LOST_AFTER
+from tests.support.certs.pebble import Pebble
+from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+
+WITHIN = 5 * LOST_AFTER
+"""Seconds for 20 orders at the one gateway that is left, a minute after the others were stopped."""
+ROUNDS = 6
+LATE = 2.0
+"""Seconds that a write may take to get here, more than another that took none."""
+
+
+class Step(StrEnum):
+    """Where an order stands, by what its holder wrote last."""
+
+    BEGUN = "begun"
+    OWN_LOOK = "own look"
+    OTHERS_LOOK = "others look"
+    PROVING = "proving"
+    SIGNED = "signed, not stored"
+
+
+class Order:
+    """An order as the bus shows it. `step` is None when it has ended."""
+
+    def __init__(self) -> None:
+        self.record: CertificateRecord | None = None
+        self.step: Step | None = None
+        self.at = 0.0
+
+    def wrote(self, author: str, record: CertificateRecord, now: float) -> bool:
+        """Take in a stored write. Return False if its author no longer held the order."""
+        before, self.record = self.record, record
+        held = before.holder if before is not None else ""
+        lost = now - self.at > LOST_AFTER - LATE
+        lawful = held in ("", author) or (record.holder == author and lost)
+        self.at = now
+        if not record.holder:
+            self.step = None
+        elif held != author or not record.answers:
+            self.step = Step.BEGUN
+        elif record.looking:
+            self.step = Step.OTHERS_LOOK
+        elif before is not None and record.answers != before.answers:
+            self.step = Step.PROVING if before.answers else Step.OWN_LOOK
+        return lawful
+
+
+class Ledger:
+    """All orders, read from the bus in a thread. `planned` are the steps at which the next holder
+    is stopped, and how.
+    """
+
+    def __init__(self, server: Nats, gateways: Iterable[Gateway]) -> None:
+        self.orders: dict[str, Order] = {}
+        self.gateways = {_id(gateway): gateway for gateway in gateways}
+        self.planned: dict[Step, signal.Signals] = {}
+        self.stopped: dict[str, signal.Signals] = {}
+        self.caught: dict[str, tuple[str, signal.Signals, Step]] = {}
+        self.refused: Counter[str] = Counter()
+        self.unlawful: list[str] = []
+        self._asked: dict[str, tuple[str, CertificateRecord]] = {}
+        self._url = server.url
+        self._over = threading.Event()
+        self._lock = threading.RLock()
+        self._follows = threading.Event()
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._follow()))
+        self._thread.start()
+        self._follows.wait()
+
+    def close(self) -> None:
+        """Stop reading."""
+        self._over.set()
+        self._thread.join()
+
+    async def _follow(self) -> None:
+        client = await nats.connect(self._url)
+        # In one subscription a write comes before its answer.
+        await client.subscribe(">", cb=self._heard)
+        await client.flush()
+        self._follows.set()
+        while not self._over.is_set():  # noqa: ASYNC110 - another thread sets it
+            await asyncio.sleep(0.05)
+        await client.close()
+
+    async def _heard(self, message: Msg) -> None:
+        key = message.subject.removeprefix("$KV.smartgw-certs.")
+        if key.startswith("certificates.") and message.data:
+            written = CertificateRecord.decode(key, message.data)
+            self._asked[message.reply] = message.reply.split(".")[3], written
+        if message.subject not in self._asked:
+            return
+        author, record = self._asked.pop(message.subject)
+        name = record.names[0]
+        if "error" in json.loads(message.data):
+            self.refused[f"{author} {name}"] += 1
+            return
+        with self._lock:
+            order = self.orders.setdefault(name, Order())
+            if not order.wrote(author, record, time.monotonic()):
+                self.unlawful.append(f"{name} by {author}")
+            if order.step is not None:
+                self.reached(name, order.step)
+
+    def reached(self, name: str, step: Step) -> None:
+        """Stop the holder of an order, if that is planned for this step."""
+        with self._lock:
+            order = self.orders[name]
+            holder = "" if order.record is None else order.record.holder
+            if not holder or holder in self.stopped:
+                return
+            order.step = step
+            if (how := self.planned.pop(step, None)) is not None:
+                self.gateways[holder].signal(how)
+                self.stopped[holder] = how
+
+    def catch(self) -> None:
+        """Note where the orders of stopped gateways stand."""
+        with self._lock:
+            for name, order in self.orders.items():
+                if order.step and order.record and order.record.holder in self.stopped:
+                    holder = order.record.holder
+                    self.caught[name] = holder, self.stopped[holder], order.step
+
+
+class Site:
+    """The gateways. A seventh, which orders nothing for apps, answers DNS and plain HTTP for all:
+    it is never stopped, and the authority always gets to it.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.nats = Nats(jetstream=True).start()
+        self.clusters = [Cluster(name, self.nats, enrolled=1) for name in ("one", "two", "three")]
+        dns, self.web = free_port(), free_port()
+        self.pebble = Pebble(dns_port=dns, PEBBLE_AUTHZREUSE="0")
+        self.pebble.look_at(self.web)
+        self.pebble.start()
+        self.ports: dict[str, int] = {}
+        certs = {
+            "authorities": [self.pebble.directory],
+            "authority_ca": str(self.pebble.ca_file),
+            "http_port": self.web,
+        }
+        common: Config = {
+            "domains": {"networks": ["127.0.0.0/8"]},
+            "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+        }
+
+        def gateway(cluster: Cluster, changes: Config, **listen: object) -> Gateway:
+            port = free_port()
+            https = {"https": [f"127.0.0.1:{port}"], **listen}
+            made = Gateway(cluster, {**common, "certs": certs, "listen": https, **changes})
+            self.ports[_id(made)] = port
+            return made
+
+        front: Config = {
+            "certs": {**certs, "domains": False},
+            "dns": {"listen": [f"127.0.0.1:{dns}"], "rate": 0},
+        }
+        self.front = gateway(self.clusters[0], front, http=[f"127.0.0.1:{self.web}"])
+        self.clusters[0].start(self.front)
+        for path, body in (
+            ("dns/app-wildcards", {"addresses": ["127.0.0.1"]}),
+            ("dns/zones/example.com", {"nameservers": ["ns.example.com."]}),
+            ("dns/zones/example.com/rrsets/*.example.com/A", {"ttl": 60, "rdata": ["127.0.0.1"]}),
+        ):
+            self.call("PUT", path, body)
+        wait_until(lambda: self.front.internal("/api/v3/certificates")[1].count(b'"valid"') >= 2)
+        self.gateways = [gateway(cluster, {}) for cluster in self.clusters for _ in range(2)]
+        for made in self.gateways:
+            made.cluster.start(made)
+
+    def call(self, method: str, path: str, body: object = None) -> None:
+        """Have the front gateway change something."""
+        status, answer = self.front.internal(f"/api/v3/{path}", method, body)
+        assert status < 300, answer
+
+    def shown(self, names: Iterable[str]) -> dict[str, set[bytes | None]]:
+        """The certificates that the gateways serve for each name."""
+        context = ssl.create_default_context(cadata=self.pebble.root().decode())
+
+        def at(port: int, name: str) -> bytes | None:
+            with TlsDownstream(("127.0.0.1", port), name, context=context) as client:
+                return client.socket.getpeercert(binary_form=True)
+
+        return {name: {at(port, name) for port in self.ports.values()} for name in names}
+
+    def stop(self) -> None:
+        """End all."""
+        for cluster in self.clusters:
+            cluster.stop()
+        self.pebble.stop()
+        self.nats.stop()
+
+
+def at_once(site: Site, ledger: Ledger, names: Sequence[str]) -> bool:
+    """All names are due at once."""
+    start, before = time.monotonic(), site.pebble.orders()
+    site.call("PUT", "apps/many", {"hostnames": names})
+    _wait(ledger, names, WITHIN)
+    ordered, shown = site.pebble.orders() - before, site.shown(names)
+    two = sum(len(certificates) != 1 for certificates in shown.values())
+    holders = {name.split()[0] for name in ledger.refused}
+    print(
+        f"{len(names)} names due at once at {len(site.gateways)} gateways: {ordered} orders within "
+        f"{time.monotonic() - start:.0f} s, {two} names with two certificates "
+        f"({ledger.refused.total()} writes refused at {len(holders)} gateways)"
+    )
+    return ordered == len(names) and not two
+
+
+def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[tuple[str, Step]]:
+    """Stop a holder at each step, and return where orders stood that others have finished."""
+    before = site.shown(names)
+    hows = (signal.SIGKILL, signal.SIGSTOP)
+    ledger.stopped.clear()
+    ledger.caught.clear()
+    ledger.planned = {step: hows[(turn + at) % 2] for at, step in enumerate(Step)}
+    seen = set(site.pebble.issued())
+    for name in names:
+        site.call("POST", f"certificates/{name}/renew")
+    until = time.monotonic() + LOST_AFTER / 2
+    while Step.SIGNED in ledger.planned and time.monotonic() < until:
+        for serial in [one for one in site.pebble.issued() if one not in seen]:
+            seen.add(serial)
+            ledger.reached(site.pebble.signed(serial), Step.SIGNED)
+        time.sleep(0.01)
+    ledger.planned.clear()
+    time.sleep(1.0)  # what they sent last is stored, or refused
+    ledger.catch()
+    start = time.monotonic()
+    _wait(ledger, names, WITHIN)
+    took = time.monotonic() - start
+    ledger.refused.clear()
+    frozen = [one for one, how in ledger.stopped.items() if how is signal.SIGSTOP]
+    late = {
+        f"{holder} {name}" for name, (holder, _, _) in ledger.caught.items() if holder in frozen
+    }
+    for holder, how in ledger.stopped.items():
+        if how is signal.SIGSTOP:
+            ledger.gateways[holder].thaw()
+        else:
+            ledger.gateways[holder].kill()
+            ledger.gateways[holder].start()
+    wait_until(lambda: late <= ledger.refused.keys(), what=lambda: late - ledger.refused.keys())
+    wait_until(lambda: all(len(one) == 1 for one in site.shown(names).values()))
+    after = site.shown(names)
+    new = sum(before[name] != after[name] for name in names)
+    print(
+        f"{len(ledger.stopped)} of {len(site.gateways)} gateways stopped in {len(ledger.caught)} "
+        f"orders: {new} of {len(names)} names have a new certificate after {took:.0f} s, "
+        f"{len(late)} late writes refused, {len(ledger.unlawful)} accepted"
+    )
+    assert new == len(names)
+    return {(how.name, step) for _, how, step in ledger.caught.values()}
+
+
+def _wait(ledger: Ledger, names: Iterable[str], within: float) -> None:
+    """Wait until each of these names has a certificate, and no order."""
+
+    def left() -> list[str]:
+        there = {name: ledger.orders.get(name, Order()).record for name in names}
+        return [
+            f"{name}: {record and (record.holder, record.reason)}"
+            for name, record in there.items()
+            if record is None or record.holder or record.wanted or not record.chain
+        ]
+
+    wait_until(lambda: not left(), within, left)
+
+
+def _id(gateway: Gateway) -> str:
+    return f"gateway-{gateway.port}"
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run both parts."""
+    parser = argparse.ArgumentParser("certificate_holders", description=__doc__)
+    parser.add_argument("--names", type=int, default=50, metavar="N")
+    parser.add_argument("--again", type=int, default=20, metavar="N")
+    args = parser.parse_args(argv)
+    names = [f"n{number}.example.com" for number in range(args.names)]
+    with tempfile.TemporaryDirectory(prefix="smartgw-holders-") as folder:
+        site = Site(Path(folder))
+        ledger = Ledger(site.nats, site.gateways)
+        try:
+            good = at_once(site, ledger, names)
+            wanted = {(how, step) for how in ("SIGKILL", "SIGSTOP") for step in Step}
+            for turn in range(ROUNDS):
+                wanted -= stopped(site, ledger, names[: args.again], turn)
+                if not wanted:
+                    break
+            missed = ", ".join(f"{how} {step}" for how, step in sorted(wanted)) or "none"
+            print(f"steps at which no holder was stopped: {missed}", *ledger.unlawful, sep="\n")
+            return 0 if good and not wanted and not ledger.unlawful else 1
+        finally:
+            ledger.close()
+            site.stop()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

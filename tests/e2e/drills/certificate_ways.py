@@ -1,0 +1,166 @@
+"""Does each way to prove a name bring its certificate, each time?
+
+`python -m tests.e2e.drills.certificate_ways`. Two gateways order from pebble, which refuses 15 % of
+all nonces, believes half of the earlier proofs, and asks the gateways' DNS. Base domains are proven
+in a zone of ours and, by RFC 2136, in one of Knot DNS; apps' domains by HTTP and by delegation.
+Each name is ordered four times. Needs root, for name servers are asked at port 53.
+"""
+
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import dns.flags
+import dns.message
+import dns.query
+
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.resolvers import Resolver
+from tests.support.dns.servers import KEY_NAME, SECRET, UpdatedKnot
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.servers import Nats, free_port
+
+NAMES, TIMES = 5, 4
+WITHIN = 300.0
+KNOT = "127.0.0.77"
+ZONE = f"""\
+@ 60 SOA ns root 1 60 60 60 60
+@ 60 NS ns
+ns 60 A {KNOT}
+"""
+
+
+def main() -> int:
+    """Order all names again and again; 0 if no order failed."""
+    ways = {
+        "base domains in our zone": [f"b{n}.example.com" for n in range(NAMES)],
+        "base domains by RFC 2136": [f"u{n}.example.net" for n in range(NAMES)],
+        "apps' domains by HTTP": [f"h{n}.example.com" for n in range(NAMES)],
+        "apps' domains by delegation": [f"d{n}.example.com" for n in range(NAMES)],
+    }
+    ours, web = free_port(), free_port()
+    with (
+        tempfile.TemporaryDirectory(prefix="smartgw-ways-") as folder,
+        UpdatedKnot({"example.net.": ZONE}) as knot,
+        Nats(jetstream=True) as nats,
+    ):
+
+        def resolve(query: dns.message.Message) -> dns.message.Message:
+            """Answer as a resolver that knows both servers."""
+            theirs = query.question[0].name.to_text().lower().endswith("example.net.")
+            answer = dns.query.udp(query, "127.0.0.1", 2, knot.port if theirs else ours)
+            answer.flags |= dns.flags.RA
+            return answer
+
+        resolvers = [Resolver(resolve), Resolver(resolve, (KNOT, 53))]
+        pebble = Pebble(dns_port=resolvers[0].address[1])
+        pebble.look_at(web)
+        pebble.start()
+        secret = Path(folder, "update.key")
+        secret.touch(0o600)
+        secret.write_text(SECRET)
+        changes = {
+            "base_domains": [BASE_DOMAIN, *ways["base domains in our zone"]]
+            + ways["base domains by RFC 2136"],
+            "certs": {
+                "authorities": [pebble.directory],
+                "authority_ca": str(pebble.ca_file),
+                "http_port": web,
+                "dns_updates": [
+                    {
+                        "zone": "example.net",
+                        "server": f"127.0.0.1:{knot.port}",
+                        "key_name": KEY_NAME,
+                        "key_file": str(secret),
+                    }
+                ],
+            },
+            "domains": {
+                "networks": ["127.0.0.0/8"],
+                "resolvers": ["{}:{}".format(*resolvers[0].address)],
+            },
+            "vault": {"key_file": str(seed_file(Path(folder, "vault.seed"), "vault"))},
+        }
+        cluster = Cluster(nats=nats, enrolled=1)
+        answering = {"http": [f"127.0.0.1:{web}"], "https": ["127.0.0.1:0"]}
+        first = Gateway(
+            cluster,
+            {
+                **changes,
+                "listen": answering,
+                "dns": {"listen": [f"127.0.0.1:{ours}"], "rate": 0},
+            },
+        )
+        try:
+            second = Gateway(cluster, {**changes, "listen": {"https": ["127.0.0.1:0"]}})
+            cluster.start(first, second)
+            _claim(first, ways)
+            good = _order((first, second), pebble, ways)
+        finally:
+            cluster.stop()
+            pebble.stop()
+            for resolver in resolvers:
+                resolver.close()
+    return 0 if good else 1
+
+
+def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict[str, object]:
+    status, answer = gateway.internal(f"/api/v3/{path}", method, body)
+    assert status < 300, answer
+    found: dict[str, object] = json.loads(answer or b"{}")
+    return found
+
+
+def _claim(gateway: Gateway, ways: Mapping[str, list[str]]) -> None:
+    """Make the zones, and have apps want their domains."""
+    for zone in ("example.com", BASE_DOMAIN):
+        _call(gateway, "PUT", f"dns/zones/{zone}", {"nameservers": [f"ns.{zone}."]})
+    here = {"ttl": 60, "rdata": ["127.0.0.1"]}
+    _call(gateway, "PUT", "dns/zones/example.com/rrsets/*.example.com/A", here)
+    _call(gateway, "PUT", "apps/shop", {"hostnames": ways["apps' domains by HTTP"]})
+    for domain in ways["apps' domains by delegation"]:
+        claim = _call(gateway, "PUT", f"apps/shop/domains/{domain}", {})
+        wanted = claim["expected"]
+        assert isinstance(wanted, list)
+        record = next(one for one in wanted if one["proof"] == "delegation")
+        alias = {"ttl": 60, "rdata": [f"{record['value']}."]}
+        _call(gateway, "PUT", f"dns/zones/example.com/rrsets/{record['name']}/CNAME", alias)
+        assert _call(gateway, "POST", f"apps/shop/domains/{domain}/check")["served"]
+
+
+def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[str]]) -> bool:
+    """Have all names ordered so many times, and tell how often each way brought a certificate."""
+    start, signed = time.monotonic(), dict[str, str]()
+
+    def count(name: str) -> int:
+        for serial in pebble.issued():
+            if serial not in signed:
+                signed[serial] = pebble.signed(serial)
+        return [*signed.values()].count(name)
+
+    def left() -> list[str]:
+        listed = _call(gateways[0], "GET", "certificates")["certificates"]
+        assert isinstance(listed, list)
+        busy = [one["name"] for one in listed if one["gateway"] or one["state"] != "valid"]
+        return busy + [name for group in ways.values() for name in group if count(name) <= turn]
+
+    for turn in range(TIMES):
+        for name in [name for group in ways.values() for name in group if turn]:
+            _call(gateways[0], "POST", f"certificates/{name}/renew")
+        wait_until(lambda: not left(), WITHIN, left)
+    said = "".join(gateway.log() for gateway in gateways)
+    good = True
+    for way, names in ways.items():
+        failed = sum(said.count(f"certificates: none for {name}:") for name in names)
+        good = good and not failed
+        print(f"{way}: {sum(map(count, names))} of {NAMES * TIMES} certificates, {failed} failures")
+    orders, wanted = pebble.orders(), 1 + len(ways) * NAMES * TIMES
+    print(f"{orders} of {wanted} orders within {time.monotonic() - start:.0f} s")
+    return good and orders == wanted
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,224 @@
+"""Changes at six gateways of three NATS servers (contract 16.2, 16.4, 16.5).
+
+`halves`: three gateways write overlapping changes while NATS servers are killed.
+`acks`: after each write with `wait`, all gateways are asked at once.
+`versions`: the same records have the same version, whoever computes it.
+"""
+
+import argparse
+import asyncio
+import hashlib
+import json
+import random
+import sys
+import tempfile
+import threading
+import time
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import nats
+from nats.js.errors import KeyNotFoundError
+
+from smartgw.state import jetstream
+from tests.support.config_changes import apply, call, reported, said, saying, sharing
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.jetstream_api import ask, restored_from_backup
+from tests.support.state_stores import BUCKET, NatsCluster
+
+APPS = [f"app-{number}" for number in range(999)]
+KILL_SECONDS = 12.0
+Looks = list[tuple[str, int]]
+"""What one client has seen, in order: an app, and the number of the change that wrote its rules."""
+
+
+class Halves:
+    """Each change has a number. It writes that into some rules, and registers an app as a mark."""
+
+    def __init__(self) -> None:
+        self.written: dict[int, list[str]] = {0: APPS}
+        self.answers: dict[int, int] = {}
+        self.outages: Counter[str] = Counter()
+        self.looks: list[Looks] = []
+        self.ended = threading.Event()
+        self._numbers = count(1)
+
+    def write(self, gateway: Gateway) -> None:
+        while not self.ended.wait(0.1):
+            number = next(self._numbers)
+            apps = self.written[number] = random.sample(APPS, random.choice((1, 9, 99, 499, 999)))
+            mark = {"label": APPS[0]} if number % 7 == 0 else {}
+            change = {
+                "apps": {f"mark-{number}": mark},
+                "rules": dict.fromkeys(apps, saying(number)),
+            }
+            self.answers[number], text = gateway.internal("/api/v3/changes", "POST", change)
+            if self.answers[number] == 503:
+                self.outages[json.loads(text)["error"]["message"]] += 1
+                time.sleep(1)  # its Retry-After
+
+    def look(self, gateway: Gateway) -> None:
+        looks: Looks = []
+        self.looks.append(looks)
+        with gateway.downstream() as client:
+            while not self.ended.is_set():
+                app = random.choice(APPS)
+                client.send(f"GET / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\n\r\n".encode())
+                looks.append((app, int(client.answer("GET").body)))
+
+    def stored(self, gateway: Gateway) -> dict[int, int]:
+        """The revision of each change that is there."""
+        found = {0: 0}
+        for number in self.answers:
+            status, text = gateway.internal(f"/api/v3/apps/mark-{number}")
+            if status == 200:
+                found[number] = int(json.loads(text)["etag"].partition("-")[0])
+        return found
+
+    def halves(self, stored: dict[int, int]) -> int:
+        """Count the looks that lack a change of which the same client had seen a part."""
+        revisions = defaultdict(list)
+        for number in sorted(stored, key=stored.__getitem__):
+            for app in self.written[number]:
+                revisions[app].append(stored[number])
+        found = 0
+        for looks in self.looks:
+            newest = 0
+            for app, number in looks:
+                revision = stored.get(number, -1)
+                newest = max(newest, revision)
+                found += revision != revisions[app][bisect_right(revisions[app], newest) - 1]
+        return found
+
+
+def halves(gateways: list[Gateway], bus: NatsCluster, share: float) -> tuple[str, bool]:
+    apply(gateways[0], apps={app: {} for app in APPS})
+    apply(gateways[0], rules=dict.fromkeys(APPS, saying(0)))
+    run, kills, end = Halves(), 0, time.monotonic() + 60 * share
+    with ThreadPoolExecutor(9) as pool:
+        work = [pool.submit(run.write, gateway) for gateway in gateways[:3]]
+        work += [pool.submit(run.look, gateway) for gateway in gateways]
+        try:
+            while time.monotonic() < end or sum(map(len, run.looks)) < 100_000 * share:
+                if any(one.done() for one in work):
+                    break
+                time.sleep(KILL_SECONDS - 2)
+                server, kills = bus.all[kills % 3], kills + 1
+                server.kill()
+                time.sleep(2)
+                server.start()
+        finally:
+            run.ended.set()
+    for one in work:
+        one.result()
+    agreed(gateways)
+    for why, times in run.outages.most_common():
+        print(f"{times} times 503: {why}")
+    stored = run.stored(gateways[-1])
+    wrong = sum(
+        (n in stored) != (status == 200) for n, status in run.answers.items() if status != 503
+    )
+    found, answers = run.halves(stored), Counter(run.answers.values())
+    return (
+        f"{found} halves in {sum(map(len, run.looks)):,} looks, {kills} NATS servers killed; "
+        f"answers {dict(answers)}, {wrong} of them untrue"
+    ), not found and not wrong and {200, 409} <= answers.keys() <= {200, 409, 503}
+
+
+def acks(gateways: list[Gateway], _: NatsCluster, share: float) -> tuple[str, bool]:
+    apply(gateways[0], apps={"shop": {}}, rules={"shop": saying(0)})
+    writes, acked, old = round(1000 * share), 0, 0
+    with ThreadPoolExecutor(len(gateways)) as pool:
+        for number in range(1, writes + 1):
+            writer = gateways[number % len(gateways)]
+            written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", saying(number))
+            asked = [one for n, one in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
+            acked += len(asked)
+            old += sum(text != str(number) for text in pool.map(said, asked, ["shop"] * len(asked)))
+    good = not old and acked == writes * len(gateways)
+    return f"{writes:,} writes, {acked:,} ACKs, {old} of them served the old", good
+
+
+def versions(gateways: list[Gateway], bus: NatsCluster, _: float) -> tuple[str, bool]:
+    apps, made = APPS[:100], set()
+    for gateway in gateways:
+        apply(gateway, delete=[f"{kind}/{app}" for kind in ("apps", "rules") for app in apps])
+        random.shuffle(apps)
+        apply(gateway, apps={app: {} for app in apps}, rules={app: saying(app) for app in apps})
+        made.add(agreed(gateways))
+    with restored_from_backup(bus.all[0], BUCKET):
+        before = apply(gateways[0], apps={"lost": {}})["generation"]
+        other = agreed(gateways)
+    wait_until(lambda: all(said(gateway, "lost") == "404" for gateway in gateways))
+    made |= {agreed(gateways), asyncio.run(version_of_bucket(bus.all[0].url))}
+    after = reported(gateways[0])["gw-0"]["generation"]
+    return (
+        f"{len(made)} version by six gateways, a restored backup and plain Python; "
+        f"the restore took the generation from {before:,} to {after:,}"
+    ), len(made) == 1 and other not in made and after > before
+
+
+async def version_of_bucket(url: str) -> str:
+    """The version of 16.5, with nothing of the gateway's code."""
+    client = await nats.connect(url)
+    bucket = await client.jetstream().key_value("smartgw")
+    # Not `keys()`: at several servers it finds none if their messages come a moment late.
+    stream = await client.jetstream().stream_info("KV_smartgw", subjects_filter=">")
+    lines: dict[str, str] = defaultdict(str)
+    for key in sorted(name.removeprefix("$KV.smartgw.") for name in stream.state.subjects or ()):
+        with suppress(KeyNotFoundError):
+            value = (await bucket.get(key)).value or b""
+            lines[key.partition(".")[0]] += f"{key} {hashlib.sha256(value).hexdigest()}\n"
+    await client.close()
+    sums = (
+        f"{name} {hashlib.sha256(lines[name].encode()).hexdigest()}\n" for name in sorted(lines)
+    )
+    return hashlib.sha256("".join(sums).encode()).hexdigest()[:24]
+
+
+def agreed(gateways: list[Gateway]) -> str:
+    """Wait until all gateways have acknowledged one version, and return it."""
+
+    def told() -> set[tuple[str, str, str]]:
+        rows = (row for gateway in gateways for row in reported(gateway).values())
+        return {(row["status"], row["mode"], row["version"]) for row in rows}
+
+    wait_until(lambda: [one[:2] for one in told()] == [("acked", "live")], 60, told)
+    return told().pop()[2]
+
+
+def main() -> int:
+    drills = {"halves": halves, "acks": acks, "versions": versions}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("drill", choices=drills)
+    parser.add_argument("--share", type=float, default=1.0, help="of the full size")
+    args = parser.parse_args()
+    bus = NatsCluster()
+    try:
+        asyncio.run(bus.start())
+        wait_until(lambda: "config" in ask(bus.all[0], *jetstream.create_question(BUCKET, 3)))
+        servers = bus.servers * 2
+        settings = [
+            {"bus": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}
+            for n in range(6)
+        ]
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            sharing(Path(folder), *settings, nats=bus.all[0]) as gateways,
+        ):
+            figure, good = drills[args.drill](gateways, bus, args.share)
+            for gateway in gateways:
+                if error := "".join(gateway.log().partition("Traceback")[1:]):
+                    figure, good = f"{error[:3000]}\n{figure}; an error is in a log", False
+    finally:
+        bus.stop()
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,252 @@
+"""The Helm chart: is what it makes valid for Kubernetes, and its configuration for the gateway?
+
+`python -m tests.e2e.drills.chart [COMMIT]` renders it for 1 and 3 replicas, and gives it misspelt
+values. A release can be upgraded from each of them to the others and back, also from the chart of
+COMMIT. Needs `helm` and the Python package kubernetes-validate; without them it says so and ends
+with 0.
+
+`schema` makes the schema of its values from the gateway's settings; tests/support/generate_docs.py
+writes it.
+"""
+
+import importlib.util
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from smartgw.config.fields import Settings
+from smartgw.config.load import load
+from smartgw.config.values import split_host_port
+from tests.support.gateway import seed_file
+from tests.support.paths import REPO
+from tests.support.tls import write_certificate
+
+FOLDER: Final = REPO / "infra/helm"
+SCHEMA: Final = FOLDER / "values.schema.json"
+OF_THE_CHART: Final = {
+    "gateway": (),
+    "listen": ("http", "https", "links", "internal"),
+    "dns": ("listen",),
+    "state": ("dir",),
+}
+"""Settings that the chart makes itself; of a section those that are named."""
+SETTINGS: Final[dict[str, Any]] = {
+    "cluster": "eu-1",
+    "base_domains": ["smart-app.example"],
+    "host_networks": ["10.0.0.0/8"],
+    "bus": {"servers": ["nats://nats:4222"]},
+    "rates": {"requests": 1_000_000},
+    "processes": {"drain": 60},
+    "limits": {"memory_mib": 900},
+    "state": {"replicas": 3},
+    "identity": {"seed_file": None},
+    "trust": {"file": "/files/enrolment.toml"},
+}
+CERTIFICATE: Final = {"certificate": "/keys/site.pem", "key": "/keys/site.key"}
+ALL: Final[dict[str, Any]] = {
+    **{"keys": "keys", "files": "files", "https": True, "disk": "1Gi"},
+    **{"links": True, "dns": True, "imagePullSecrets": [{"name": "registry"}]},
+    "settings": SETTINGS
+    | {"certs": {"files": [CERTIFICATE]}, "identity": {"seed_file": "/keys/cluster.seed"}},
+}
+USUAL: Final = {"resources": {"requests": {"cpu": 1}}, "global": {"of": "a chart around this one"}}
+MISSPELT: Final[tuple[dict[str, Any], ...]] = (
+    {"replica": 2, "settings": SETTINGS},
+    {"settings": SETTINGS | {"clutser": "eu-1"}},
+    {"settings": SETTINGS | {"rates": {"request": 600}}},
+    {"settings": SETTINGS | {"listen": {"http": ["0.0.0.0:80"]}}},
+    {"settings": SETTINGS | {"processes": {"workers": 0}}},
+    {"settings": {}},
+)
+FIXED: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+"""Parts of a StatefulSet that Kubernetes never changes: with another one, upgrade and rollback
+fail."""
+_WORDS: Final = ("title", "description", "examples", "default")
+_BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
+"""After a validator, pydantic leaves these in its own words, which Helm would ignore."""
+_QUANTITY: Final = {
+    "type": ["string", "number"],
+    "pattern": r"^([0-9]+(\.[0-9]+)?([mk]|Ki|[MGT]i?)?)?$",
+}
+
+
+def schema() -> str:
+    """Return values.schema.json."""
+    settings = _bare(Settings.model_json_schema())
+    sections = settings.pop("$defs")
+    for name, members in OF_THE_CHART.items():
+        if not members:
+            del settings["properties"][name]
+            continue
+        section = sections[settings["properties"][name]["$ref"].rpartition("/")[2]]
+        for member in members:
+            del section["properties"][member]
+    values = {
+        "image": {"type": "string", "minLength": 1},
+        "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
+        "replicas": {"type": "integer", "minimum": 1},
+        "settings": settings,
+        "keys": {"type": "string"},
+        "files": {"type": "string"},
+        **{port: {"type": "boolean"} for port in ("https", "links", "dns")},
+        "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
+        "global": {"type": "object"},  # Helm adds it where another chart includes this one
+        "disk": _QUANTITY,
+        "resources": _closed(
+            {
+                kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY})
+                for kind in ("requests", "limits")
+            }
+        ),
+    }
+    made = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        **_closed(values),
+        "$defs": sections,
+    }
+    return json.dumps(made, indent=1) + "\n"
+
+
+def _closed(properties: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "object", "additionalProperties": False, "properties": properties}
+
+
+def _bare(part: Any, *, names: bool = False) -> Any:
+    """Return a schema without its prose. `names`: the keys of `part` are names of settings."""
+    if isinstance(part, list):
+        return [_bare(each) for each in part]
+    if not isinstance(part, dict):
+        return part
+    return {
+        _BOUNDS.get(key, key): _bare(value, names=not names and key in ("properties", "$defs"))
+        for key, value in part.items()
+        if names or key not in _WORDS
+    }
+
+
+# ---- rendered ----
+
+
+def template(chart: Path, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+    """Run `helm template`."""
+    argv = ("helm", "template", "eu-1", chart, "--values", "-")
+    return subprocess.run(argv, input=json.dumps(values), capture_output=True, text=True)
+
+
+def rendered(chart: Path, replicas: int, more: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the objects that a release has."""
+    done = template(chart, {"replicas": replicas, "settings": SETTINGS, **more})
+    assert not done.returncode, done.stderr
+    return [*filter(None, yaml.safe_load_all(done.stdout))]
+
+
+def configuration(gateways: dict[str, Any]) -> Settings:
+    """Return the settings that the variables of a StatefulSet make. Raises ConfigError."""
+    (container,) = gateways["spec"]["template"]["spec"]["containers"]
+    found = {one["name"]: one["value"] for one in container["env"] if "value" in one}
+    with tempfile.TemporaryDirectory() as folder:
+        for name in ("files", "keys", "var/lib/smartgw"):
+            Path(folder, name).mkdir(parents=True)
+        Path(folder, "files/enrolment.toml").touch()
+        write_certificate(Path(folder, "keys"))
+        seed_file(Path(folder, "keys/cluster.seed"), "the cluster")
+        return load(None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()})
+
+
+def public_ports(
+    objects: list[dict[str, Any]], pod: dict[str, Any], settings: Settings
+) -> set[tuple[int, str]]:
+    """Return the ports of the load balancer, which must be those at which the gateway listens.
+
+    Its probes (16.18), its redirects and the URL for tunnels name these.
+    """
+    (service,) = (one["spec"] for one in objects if one["spec"].get("type") == "LoadBalancer")
+    offered = {one["name"]: one for one in pod["containers"][0]["ports"]}
+    found = set()
+    for one in service["ports"]:
+        target = offered[one["targetPort"]]
+        assert (one["port"], one.get("protocol")) == (
+            target["containerPort"],
+            target.get("protocol"),
+        )
+        found.add((one["port"], one.get("protocol", "TCP")))
+    listen, dns = settings.listen, settings.dns.listen
+    addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.links, *dns)), "UDP": dns}
+    assert found == {(split_host_port(at)[1], by) for by, some in addresses.items() for at in some}
+    (lowest,) = pod["securityContext"]["sysctls"]
+    assert int(lowest["value"]) <= min(found)[0]
+    return found
+
+
+def fixed(chart: Path) -> set[str]:
+    """Return the fixed parts for each way to render a chart, but for another disk."""
+    known = yaml.safe_load((chart / "values.yaml").read_text())
+    usable = {name: value for name, value in ALL.items() if name in known}
+    return {
+        json.dumps([one["spec"].get(part) for part in FIXED])
+        for replicas in (1, 3)
+        for more in ({}, {**usable, "disk": ""})
+        for one in rendered(chart, replicas, more)
+        if one["kind"] == "StatefulSet"
+    }
+
+
+def fixed_before(commit: str) -> set[str]:
+    """Return the fixed parts of the chart as it was."""
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(
+            ["git", "archive", commit, FOLDER.name],
+            cwd=FOLDER.parent,
+            check=True,
+            capture_output=True,
+        )
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        return fixed(Path(folder, FOLDER.name))
+
+
+def main(argv: Sequence[str]) -> int:
+    """Render and check the chart; 0 if all is valid and each misspelt value is refused."""
+    if not shutil.which("helm") or not importlib.util.find_spec("kubernetes_validate"):
+        print("skipped: needs helm on the PATH, and the Python package kubernetes-validate")
+        return 0
+    import kubernetes_validate
+
+    count = 0
+    parts = fixed(FOLDER).union(*map(fixed_before, argv))
+    for replicas in (1, 3):
+        for more in (USUAL, ALL):
+            objects = rendered(FOLDER, replicas, more)
+            for one in objects:
+                kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
+            count += len(objects)
+            kinds = {one["kind"]: one for one in objects}
+            # With one replica it would keep a node from being drained (helm/charts 7127).
+            assert ("PodDisruptionBudget" in kinds) == (replicas > 1)
+            settings = configuration(kinds["StatefulSet"])
+            assert settings.rates.requests == SETTINGS["rates"]["requests"]
+            pod = kinds["StatefulSet"]["spec"]["template"]["spec"]
+            assert len(public_ports(objects, pod, settings)) == (5 if more is ALL else 1)
+            assert pod.get("imagePullSecrets") == more.get("imagePullSecrets")
+            times = settings.processes
+            ending = times.unready_wait + max(times.drain, times.drain_streams)
+            assert pod["terminationGracePeriodSeconds"] > ending
+            assert pod["enableServiceLinks"] is False
+            assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    refused = sum("schema" in template(FOLDER, values).stderr for values in MISSPELT)
+    print(
+        f"{count} objects are valid, {refused} of {len(MISSPELT)} misspelt values refused; "
+        f"upgrade and rollback {'work' if len(parts) == 1 else f'fail: {parts}'}"
+    )
+    return int(refused < len(MISSPELT) or len(parts) > 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

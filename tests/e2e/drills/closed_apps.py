@@ -1,0 +1,99 @@
+"""Internal apps and rotated keys: `python -m tests.e2e.drills.closed_apps [--rounds N]`.
+
+Asks for an internal app and for a made-up name in turn, and compares answers and times. Then
+rotates a key while callers use both of its texts. Fails for a difference, for medians that are more
+than 5 % apart, and for a refused caller.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from statistics import median
+
+from tests.support.api_keys import change_key, make_key, register
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
+from tests.support.servers import Nats
+
+NEAR = 0.05
+_VARYING = re.compile(rb"(?m)^(?:Date|X-RateLimit-\w+|RateLimit): .*$")
+_FIELDS = "X-Request-Id: same\r\nX-Api-Key: none\r\n"
+
+
+def alike(gateway: Gateway, rounds: int) -> tuple[bool, float]:
+    """Return whether all answers are the same, and how far the medians of their times are apart."""
+    # Equally long, so that nothing of the difference is that of the names.
+    register(gateway, "within", callers=["keys"], exposure="internal")
+    names = [f"within.{BASE_DOMAIN}", f"absent.{BASE_DOMAIN}"]
+    requests = [f"GET /a HTTP/1.1\r\nHost: {name}\r\n{_FIELDS}\r\n".encode() for name in names]
+    times: list[list[float]] = [[], []]
+    texts: list[set[bytes]] = [set(), set()]
+    with gateway.downstream() as client:
+        for number in range(2 * rounds):
+            place = number % 2
+            began = time.perf_counter()
+            client.send(requests[place])
+            answer = client.answer()
+            times[place].append(time.perf_counter() - began)
+            texts[place].add(_VARYING.sub(b"", answer.head + answer.body))
+    inner, outer = map(median, times)
+    return texts[0] == texts[1] and len(texts[0]) == 1, abs(inner - outer) / outer
+
+
+def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, int]:
+    """Return how many requests were sent and refused while a key got other texts."""
+    host = cluster.host()
+    register(gateway, host.app, callers=["keys"])
+    key_id, key = make_key(gateway, host.app)
+    texts, stop, statuses = [key, key], threading.Event(), []
+    head = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n"
+
+    def call(place: int) -> None:
+        with gateway.downstream() as client:
+            while not stop.is_set():
+                client.send(f"{head}X-Api-Key: {texts[place]}\r\n\r\n".encode())
+                statuses.append(client.answer().status)
+
+    callers = [threading.Thread(target=call, args=(place,)) for place in (0, 1)]
+    for caller in callers:
+        caller.start()
+    for _ in range(rotations):
+        # One of the two has the text before, which counts until the next rotation.
+        new = change_key(gateway, "POST", f"{key_id}/rotate", {})["key"]
+        texts[0] = texts[1]
+        time.sleep(0.2)
+        texts[1] = new
+        time.sleep(0.2)
+        texts[0] = new
+        time.sleep(0.2)
+    stop.set()
+    for caller in callers:
+        caller.join()
+    return len(statuses), sum(status != 200 for status in statuses)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run both parts. The last line is the figure."""
+    parser = argparse.ArgumentParser("closed_apps", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--rounds", type=int, default=10_000)
+    parser.add_argument("--rotations", type=int, default=20)
+    args = parser.parse_args(argv)
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        gateway = cluster.gateway()
+        same, apart = alike(gateway, args.rounds)
+        sent, refused = rotated(gateway, cluster, args.rotations)
+        cluster.stop()
+    print(
+        f"answers {'the same' if same else 'DIFFER'}, medians {apart:.1%} apart; "
+        f"{refused} of {sent:,} refused while the key was rotated"
+    )
+    return 0 if same and apart <= NEAR and not refused else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,131 @@
+"""What does `smartgw compile` cost and gain, beside the commit with one C file for all modules?
+
+`python -m tests.e2e.drills.compile_cost`. Takes about ten minutes, wrk, nginx and the history of
+the repository. Each version compiles on one core. Ours does so again and again meanwhile, so both
+meet the same machine. Then both serve requests in turns, compiled and as Python.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from statistics import fmean, median
+
+from smartgw.demo.children import ProcessGuard
+from tests.bench import measure
+from tests.bench.cases import CASES, DIRECT
+from tests.bench.ours import smartgw
+from tests.bench.proxies import Proxy, program
+from tests.bench.rig import Cores, Rig, on_core
+from tests.bench.site import Launch, Site
+from tests.e2e.drills.earlier_version import PARTS, REPO, checked_out, python_path
+
+BEFORE = "9c40375"
+MOST_COST, LEAST_GAIN = 0.25, 0.9
+ROUNDS, SECONDS = 5, 2
+_THEN = "from smartgw.cli.compile import _compile; _compile(work, work / 'out')"
+_NOW = "from smartgw.installation.compiler import build; build(work / 'out')"
+_OWN_PLACE = """
+import sysconfig
+sysconfig.get_config_vars()["platbase"] = {checkout!r}
+"""
+"""Compiled modules then lie in the checkout, and the environment stays as it is."""
+_MEASURED = """
+import os, pathlib, resource, shutil
+from smartgw import native
+os.sched_setaffinity(0, [{core}])
+work = pathlib.Path({work!r})
+{code}
+used = resource.getrusage(resource.RUSAGE_CHILDREN)
+shutil.copytree(work / "out", native.place(), dirs_exist_ok=True)
+print(used.ru_utime + used.ru_stime, used.ru_maxrss / 1024)
+"""
+_SERVED = """
+import runpy
+runpy.run_module("smartgw", run_name="__main__")
+"""
+
+
+def _python(checkout: Path, code: str) -> list[str]:
+    return [sys.executable, "-Pc", _OWN_PLACE.format(checkout=str(checkout)) + code]
+
+
+def cost(checkout: Path, code: str, core: int) -> tuple[float, float]:
+    """Compile a checkout. Return the seconds of CPU, and the MiB of the largest process."""
+    env = os.environ | {"PYTHONPATH": python_path(checkout)}
+    with tempfile.TemporaryDirectory() as work:
+        command = _python(checkout, _MEASURED.format(core=core, work=work, code=code))
+        seconds, mib = subprocess.check_output(command, env=env).split()
+    return float(seconds), float(mib)
+
+
+def costs(then: Path, now: Path, cores: Cores) -> tuple[float, float]:
+    """Compile both. Return our CPU time and memory, in units of the earlier version's."""
+    ours: list[tuple[float, float]] = []
+    with ThreadPoolExecutor(1) as pool:
+        earlier = pool.submit(cost, then, _THEN, cores.load)
+        while not ours or not earlier.done():
+            ours.append(cost(now, _NOW, cores.proxy))
+            print("now: {:.0f} s of CPU, {:.0f} MiB".format(*ours[-1]), flush=True)
+    print("{}: {:.0f} s of CPU, {:.0f} MiB".format(BEFORE, *earlier.result()), flush=True)
+    seconds, mib = (fmean(one[n] for one in ours) / earlier.result()[n] for n in (0, 1))
+    return seconds, mib
+
+
+def _launch(checkout: Path, compiled: bool, site: Site) -> Launch:
+    usual = smartgw(site, compiled=compiled)
+    arguments = usual.command[usual.command.index("serve") :]
+    env = {**usual.env, "PYTHONPATH": python_path(checkout)}
+    return Launch([*_python(checkout, _SERVED), *arguments], env)
+
+
+def gains(checkouts: Sequence[Path], folder: Path, cores: Cores) -> list[float]:
+    """Return the share of a request's CPU time that compiling saves in each checkout."""
+    proxies = [
+        Proxy(f"smartgw_{checkout.name}-{compiled}", "", partial(_launch, checkout, compiled))
+        for checkout in checkouts
+        for compiled in (False, True)
+    ]
+    case = next(case for case in CASES if case.name == DIRECT)
+    with closing(ProcessGuard()) as guard, on_core(cores.load), Rig(folder, guard, cores) as rig:
+        rig.start([(proxy, None) for proxy in proxies])
+        turns = [measure.Turn(DIRECT, case, running, None) for running in rig.running]
+        for turn in turns:
+            measure.warm(turn)
+        rounds = [measure.interleaved(turns, SECONDS) for _ in range(ROUNDS)]
+    assert not any(errors for taken in rounds for _, errors in taken.values()), "requests failed"
+    found = []
+    for checkout, *pair in zip(checkouts, turns[::2], turns[1::2], strict=True):
+        python, compiled = (median(taken[turn][0] for taken in rounds) for turn in pair)
+        print(f"{checkout.name}: a request costs {python:.0f} µs, compiled {compiled:.0f} µs")
+        found.append(1 - compiled / python)
+    return found
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill; 0 if ours costs at most a quarter, and has nine tenths of the gain."""
+    for needed in ("wrk", "nginx"):
+        program(needed)
+    cores = Cores.of_this_process()
+    with tempfile.TemporaryDirectory() as folder:
+        then, now = checked_out(BEFORE, Path(folder)), Path(folder, "now")
+        for part in PARTS:
+            shutil.copytree(REPO / part, now / part)
+        seconds, mib = costs(then, now, cores)
+        earlier, ours = gains((then, now), Path(folder), cores)
+    print(
+        f"{seconds:.2f}x the CPU time and {mib:.2f}x the memory, at most {MOST_COST}x; "
+        f"saves {ours:.0%} of a request, {BEFORE} {earlier:.0%}"
+    )
+    # Without an earlier gain, its compiled modules were not loaded.
+    return 0 if max(seconds, mib) <= MOST_COST and ours >= LEAST_GAIN * earlier > 0.1 else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

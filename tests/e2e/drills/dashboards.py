@@ -1,0 +1,141 @@
+"""Prometheus scrapes the demo: does each query of each dashboard have data, and do alerts fire?
+
+`python -m tests.e2e.drills.dashboards`. Uses the files of infra/prometheus and infra/grafana as
+they are, but for addresses and intervals. Needs `prometheus` and `promtool`, as in Debian's package
+prometheus; without them it says so and ends with 0.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import yaml
+
+from smartgw.cli.endpoint import ApiEndpoint, done
+from smartgw.cli.endpoint import ask as ask_api
+from tests.support.demo import Demo, ask
+from tests.support.gateway import wait_until
+from tests.support.paths import REPO
+from tests.support.servers import Server
+
+INFRA = REPO / "infra"
+RULES = INFRA / "prometheus/rules_test.yml"
+DASHBOARDS = sorted((INFRA / "grafana").glob("*.json"))
+APP = "shop"
+REQUESTS = 650
+"""Above the limit of a caller in a minute, so that there are errors, too."""
+
+
+class Prometheus(Server):
+    """Scrapes the gateways of a demo each second."""
+
+    def __init__(self, facts: dict[str, Any]) -> None:
+        super().__init__()
+        wanted = yaml.safe_load((INFRA / "prometheus/prometheus.yml").read_text())
+        wanted["global"] = {"scrape_interval": "1s"}
+        gateways = [
+            {"targets": [cluster["internal"]], "labels": {"cluster": cluster["id"]}}
+            for cluster in facts["clusters"]
+        ]
+        for job in wanted["scrape_configs"]:
+            job["static_configs"] = gateways
+        (self.folder / "smartgw.token").write_text(facts["tokens"]["service"])
+        shutil.copy(INFRA / "prometheus/rules.yml", self.folder)
+        (self.folder / "prometheus.yml").write_text(yaml.safe_dump(wanted))
+
+    def command(self) -> list[str]:
+        return [
+            *("prometheus", f"--config.file={self.folder}/prometheus.yml"),
+            *(
+                f"--storage.tsdb.path={self.folder}/data",
+                f"--web.listen-address=127.0.0.1:{self.port}",
+            ),
+        ]
+
+    def ready(self) -> bool:
+        return "Server is ready" in self.log()
+
+    def ask(self, path: str, **parameters: str) -> Any:
+        """Return the data of an answer of its API."""
+        where = ApiEndpoint(f"127.0.0.1:{self.port}")
+        return done(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))["data"]
+
+    def has_data(self, query: str) -> bool:
+        """Whether a query yields a number."""
+        return any(one["value"][1] != "NaN" for one in self.ask("query", query=query)["result"])
+
+
+def queries(dashboard: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each query of a dashboard with the title of its panel, its variables filled in."""
+    for panel in dashboard["panels"]:
+        for target in panel["targets"]:
+            text = target["expr"].replace("$cluster", ".*").replace("$app", APP)
+            yield panel["title"], text.replace("$__rate_interval", "30s")
+
+
+def values(
+    prometheus: Prometheus, dashboard: Mapping[str, Any]
+) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield each variable of a dashboard that Prometheus fills, with its values."""
+    for variable in dashboard["templating"]["list"]:
+        found = re.fullmatch(r"label_values\((\w+).*, (\w+)\)", variable["query"])
+        if found is not None:
+            yield (
+                variable["name"],
+                prometheus.ask(f"label/{found[2]}/values", **{"match[]": found[1]}),
+            )
+
+
+def main() -> int:
+    """Run `promtool`, then the queries; 0 if all is right."""
+    missing = [name for name in ("prometheus", "promtool") if shutil.which(name) is None]
+    if missing:
+        print(f"skipped: {', '.join(missing)} is missing; apt-get install prometheus")
+        return 0
+    alerts = subprocess.run(["promtool", "test", "rules", str(RULES)]).returncode
+    folder = Path(tempfile.mkdtemp(prefix="smartgw-dashboards-"))
+    try:
+        with Demo(folder, "--clusters", "2", "--port", "0") as demo:
+            facts = demo.ready().facts()
+            with Prometheus(facts) as prometheus:
+                empty = [*unanswered(prometheus, facts)]
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+    count = sum(len([*queries(json.loads(path.read_text()))]) for path in DASHBOARDS)
+    for each in empty:
+        print(f"no data: {each}")
+    print(
+        f"{count - len(empty)} of {count} queries have data; alerts {'fail' if alerts else 'fire'}"
+    )
+    return int(bool(empty) or alerts != 0)
+
+
+def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
+    """Send requests, and yield the queries without data."""
+    # The gateways count by app from the first scrape on.
+    wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), what="scrapes")
+    for number in range(REQUESTS):
+        ask(facts, "/", app=APP, by=number % 2)
+    for path in DASHBOARDS:
+        dashboard = json.loads(path.read_text())
+        for title, query in queries(dashboard):
+            until = time.monotonic() + 10
+            while not prometheus.has_data(query) and time.monotonic() < until:
+                time.sleep(0.5)
+            if not prometheus.has_data(query):
+                yield f"{path.name}: {title}: {query}"
+        for name, found in values(prometheus, dashboard):
+            if not found:
+                yield f"{path.name}: ${name}"
+
+
+if __name__ == "__main__":
+    sys.exit(main())

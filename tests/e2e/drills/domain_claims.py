@@ -1,0 +1,140 @@
+"""Does an app's name that is claimed through the API wait for what gateways write by themselves?
+
+`python -m tests.e2e.drills.domain_claims [--claims 3000] [--looks 100]`. One gateway claims names,
+in turns alone and while others store this many new results of domain checks a second. Prints how
+long a claim takes. Fails if the slowest of a hundred takes more than 1.5 times as long.
+"""
+
+import argparse
+import asyncio
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+
+import nats
+
+from smartgw.api.models import AppWrite
+from smartgw.domains.life import ClaimState
+from smartgw.domains.proofs import PROVEN, DomainProof
+from smartgw.state import jetstream
+from smartgw.state.domain_records import DomainClaim, Look
+from smartgw.state.records import encode, key_of
+from tests.e2e.drills.domain_lives import GONE, Side, Table
+from tests.e2e.drills.machine import first
+from tests.support.servers import Nats, die_with
+from tests.support.state_stores import BUCKET, Gateways, until
+
+MOST = 1.5
+TURNS = 10
+DOMAINS = 1_000
+TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
+
+
+async def write_looks(url: str, a_second: int) -> None:
+    """Store new results of checks without end, as the gateways of another cluster do."""
+    client = await nats.connect(url)
+    due = time.monotonic()
+    for number in itertools.count():
+        finding = PROVEN if number // DOMAINS % 2 else GONE
+        seen = (("us", Look(time.time(), DomainProof.TXT, finding)),)
+        claim = DomainClaim(
+            *(f"{number % DOMAINS}.example.com", "shop", TOKEN, ClaimState.PROVEN, False, 1.0, 1.0),
+            looks=seen,
+        )
+        await client.publish(jetstream.subject(BUCKET, key_of(claim)), encode(claim))
+        # What was missed while it stood still is not made up for.
+        due = max(due + 1 / a_second, time.monotonic() - 0.02)
+        await asyncio.sleep(due - time.monotonic())
+
+
+class Others:
+    """The other gateways, in a process of their own. They write only inside `with`."""
+
+    def __init__(self, url: str, a_second: int) -> None:
+        parent = os.getpid()
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", __spec__.name, "--write", url, "--looks", str(a_second)],
+            preexec_fn=lambda: die_with(parent),
+        )
+
+    def __enter__(self) -> None:
+        self._process.send_signal(signal.SIGCONT)
+
+    def __exit__(self, *_: object) -> None:
+        self._process.send_signal(signal.SIGSTOP)
+
+    def end(self) -> None:
+        """End the process."""
+        self._process.kill()
+        self._process.wait()
+
+
+async def claims(side: Side, first: int, count: int) -> list[float]:
+    """Claim so many names, one after another; returns the seconds that each took."""
+    took = []
+    for number in range(first, first + count):
+        app = AppWrite(hostnames=[f"www.{number}.example.net"])
+        began = time.perf_counter()
+        status, _ = await side.ask("put_app", f"app-{number}", body=app)
+        took.append(time.perf_counter() - began)
+        assert status == 201
+    return took
+
+
+async def drill(count: int, a_second: int) -> bool:
+    """Measure both; tells whether checks are in nobody's way."""
+    server = Nats(jetstream=True).start()
+    gateways = Gateways(server)
+    gateway = await gateways.add()
+    side = Side(gateway, Table(), "gw-1")
+    # Its own checks would be more than are to be written.
+    gateway.follow = lambda *_: None
+    others = Others(server.url, a_second)
+    for pid in (os.getpid(), server.pid):
+        first(pid)
+    alone, beside, written = list[float](), list[float](), 0
+    try:
+        await until(lambda: gateway.store.desired.revision > a_second)
+        for turn in range(TURNS):
+            number = turn * count // TURNS * 2
+            with others:
+                before = gateway.store.desired.revision
+                beside += await claims(side, number, count // TURNS)
+                written += gateway.store.desired.revision - before - count // TURNS
+            alone += await claims(side, number + count // TURNS, count // TURNS)
+    finally:
+        others.end()
+        await gateways.stop()
+        server.stop()
+    figures = []
+    rate = written / sum(beside)
+    for name, took in (("alone", alone), (f"beside {rate:.0f} looks a second", beside)):
+        took.sort()
+        figures.append(took[len(took) * 99 // 100])
+        middle = took[len(took) // 2]
+        print(f"  {name}: {middle * 1e3:.1f} ms, p99 {figures[-1] * 1e3:.1f} ms", flush=True)
+    ratio = figures[1] / figures[0]
+    print(f"a claim's p99 is {ratio:.2f} times that of an idle state, {MOST} at most")
+    return ratio <= MOST
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run it; 0 when all is within its bound."""
+    parser = argparse.ArgumentParser(
+        "domain_claims", description=(__doc__ or "").partition("\n")[0]
+    )
+    parser.add_argument("--claims", type=int, default=3_000)
+    parser.add_argument("--looks", type=int, default=100)
+    parser.add_argument("--write", help=argparse.SUPPRESS)
+    args = parser.parse_args(argv)
+    if args.write:
+        asyncio.run(write_looks(args.write, args.looks))
+    return 0 if asyncio.run(drill(args.claims, args.looks)) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

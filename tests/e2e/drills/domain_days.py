@@ -1,0 +1,177 @@
+"""A day of many domains on a fast clock: how often their DNS is asked, and what is written.
+
+`python -m tests.e2e.drills.domain_days [--domains 100000]`. All are due at the same moment and have
+one name server. On the first day it answers, on the second it is silent. Fails when it is asked
+more than 10 times a second, when a domain is not looked at, when anything is written that is not
+new, or when a domain moves.
+"""
+
+import argparse
+import asyncio
+import sys
+from collections import Counter, deque
+from collections.abc import Sequence
+from typing import cast
+from unittest import mock
+
+import dns.message
+import dns.rdata
+import dns.rdatatype
+import dns.rrset
+
+from smartgw.domain_checks.prober import Claim, ProofProber, Seen
+from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.domains import proofs
+from smartgw.domains.life import DAY, ClaimState
+from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.domains.public_suffixes import is_public_suffix
+from smartgw.routing.reserved import Reserved
+from smartgw.state.desired import Draft, KeyValueEntry
+from smartgw.state.domain_records import DomainClaim, Look
+from smartgw.state.records import Record, encode, key_of, register
+from smartgw_dns import authority
+from smartgw_dns.zones.catalog import Catalog
+from tests.e2e.drills.fast_clock import FastClock
+from tests.support.domains.stores import FollowedStore
+
+BASE = "smart-app.example"
+TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
+START = 1.8e9
+SERVER, RESOLVER = "198.51.100.53", "198.51.100.1"
+APPS = 1_000
+RECORDS = {
+    kind: dns.rdata.from_text("IN", kind, text)
+    for kind, text in (
+        (dns.rdatatype.NS, "ns.provider.example."),
+        (dns.rdatatype.A, SERVER),
+        (dns.rdatatype.TXT, f'"{proofs.txt_value(TOKEN)}"'),
+    )
+}
+UNCLEAR = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
+MISSED = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+ALMOST = 6.99 * DAY
+"""For how long the DNS of one domain in a hundred has missed its proof."""
+
+
+class Wire:
+    """The DNS of all domains: one name server, and a resolver."""
+
+    def __init__(self, clock: FastClock) -> None:
+        self.most = 0
+        self.asked = Counter[str]()
+        self._clock = clock
+        self._last = deque[float]()
+
+    async def exchange(
+        self, question: dns.message.Message, host: str, port: int
+    ) -> dns.message.Message | None:
+        """Answer in the place of `authority._exchange`."""
+        name, kind = question.question[0].name, question.question[0].rdtype
+        if host == SERVER:
+            self.asked[name.to_text(omit_final_dot=True)] += 1
+            self._last.append(self._clock.now)
+            while self._last[0] <= self._clock.now - 1 + 1e-6:
+                self._last.popleft()
+            self.most = max(self.most, len(self._last))
+        answer = dns.message.make_response(question)
+        answer.flags |= dns.flags.AA
+        if kind in RECORDS:
+            answer.answer.append(dns.rrset.from_rdata(name, 60, RECORDS[kind]))
+        return answer
+
+
+class Silence:
+    """A DNS that does not answer, in the place of a `ProofProber`."""
+
+    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
+        await asyncio.sleep(len(DomainProof) * authority.SECONDS)
+        return Seen(DomainProof.TXT, UNCLEAR, "")
+
+
+def claims(count: int, *, failing: bool) -> list[Record]:
+    """Domains that are served, all since the same moment, of many apps; `failing`: some are."""
+    seen, missed = (Look(START, DomainProof.TXT, finding) for finding in (PROVEN, MISSED))
+    made: list[Record] = [register(app_id=f"app-{number}") for number in range(APPS)]
+    for number in range(count):
+        fails = failing and number % 100 == 99
+        made.append(
+            DomainClaim(
+                f"shop-{number}.example",
+                f"app-{number % APPS}",
+                TOKEN,
+                ClaimState.FAILING if fails else ClaimState.ACTIVE,
+                True,
+                START - (ALMOST if fails else DAY / 2),
+                START,
+                DomainProof.TXT,
+                zone=f"shop-{number}.example",
+                looks=(("eu", missed if fails else seen),),
+            )
+        )
+    return made
+
+
+async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> FollowedStore:
+    """Let a gateway look at domains for a day; returns what its store has after it."""
+    store = FollowedStore()
+    draft = Draft(store.desired)
+    for revision, record in enumerate(records, 1):
+        draft.take(KeyValueEntry(key_of(record), encode(record), revision, START))
+    store.desired, difference = draft.done(len(records), "b")
+    began = clock.now
+    watcher = DomainWatcher(
+        store, prober, "eu", "gw-1", lambda: 1, lambda: START + clock.now - began
+    )
+    store.watchers = [watcher]
+    watcher.follow(store.desired, difference)
+    await asyncio.sleep(DAY)
+    await watcher.stop()
+    return store
+
+
+def found(store: FollowedStore) -> list[tuple[DomainClaim, int]]:
+    """Return the claims of a store with their revisions."""
+    every = (store.desired.stored(key) for key in store.desired.records)
+    return [
+        (stored.record, stored.revision)
+        for stored in every
+        if stored is not None and isinstance(stored.record, DomainClaim)
+    ]
+
+
+def drill(count: int) -> bool:
+    """Let both days pass; tells whether all was as it must be."""
+    is_public_suffix("com")
+    clock = FastClock()
+    wire = Wire(clock)
+    asked = authority.Authority(Catalog, [(RESOLVER, 53)], lambda _: None)
+    answering = ProofProber(asked, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], []))
+    with mock.patch.object(authority, "_exchange", wire.exchange):
+        records = claims(count, failing=False)
+        store = clock.run_until_complete(day(clock, answering, records))
+    written = sum(revision > len(records) for _, revision in found(store))
+    print(
+        f"  a day: {len(wire.asked)} of {count} domains looked at, the name server asked "
+        f"{wire.most} times a second at most, {written} writes",
+        flush=True,
+    )
+    silent = cast(ProofProber, Silence())
+    before = claims(count, failing=True)
+    store = clock.run_until_complete(day(clock, silent, before))
+    moved = sum(not claim.served for claim, _ in found(store))
+    clock.close()
+    print(f"  a day without an answer: {moved} domains moved", flush=True)
+    good = len(wire.asked) == count and wire.most <= authority.RATE and not written and not moved
+    print(f"{count} domains: {'as they must' if good else 'NOT as they must'}")
+    return good
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run it; 0 when all is as it must."""
+    parser = argparse.ArgumentParser("domain_days", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--domains", type=int, default=100_000)
+    return 0 if drill(parser.parse_args(argv).domains) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,210 @@
+"""Tenants who want the same domains: does each name have one holder, and the right one?
+
+`python -m tests.e2e.drills.domain_lives [--races 1000] [--lives 100]`. Two gateways with their API,
+a store each on one nats-server, and a DNS that is a table. Counts names that two tenants or nobody
+got, requests that would reach the heir of a deleted app's id, and new owners who had to wait.
+"""
+
+import argparse
+import asyncio
+import sys
+from collections import defaultdict
+from collections.abc import Awaitable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from aiohttp.test_utils import make_mocked_request
+from pydantic import BaseModel
+
+from smartgw.api.answers import REQUEST_ID, ApiError
+from smartgw.api.models import AppWrite, DomainWrite
+from smartgw.api.operations import Call, Reply
+from smartgw.callers.tokens import Caller, Role
+from smartgw.domain_checks.prober import Claim, ProofProber, Seen
+from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.state.desired import Desired, StateDifference
+from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.servers import Nats
+from tests.support.state_stores import Gateways, OneGateway, until
+
+AT_ONCE = 10
+"""Races and lives under way: enough that the writes of others come between."""
+GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+OPERATOR = Caller(Role.SERVICE, "operator", "drill", "drill")
+
+
+@dataclass
+class Table:
+    """A DNS: the tokens whose records stand at each domain. Takes the place of a `ProofProber`."""
+
+    tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+
+    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
+        there = claim.token in self.tokens[claim.domain]
+        return Seen(DomainProof.TXT, PROVEN if there else GONE, "example.com")
+
+
+class Side:
+    """One gateway: its store, its looks and its API."""
+
+    def __init__(self, gateway: OneGateway, table: Table, name: str) -> None:
+        self.store = gateway.store
+        self.watcher = DomainWatcher(gateway.store, cast(ProofProber, table), "eu", name, lambda: 1)
+        self.heirs: set[str] = set()
+        self.reached: list[str] = []
+        gateway.follow = self._follow
+        fake = FakeGateway(durable=gateway.store, domains=self.watcher)
+        self._does = {
+            operation.name: do for operation, do in api_of(fake)[0].operations(internal=True)
+        }
+
+    def _follow(self, desired: Desired, difference: StateDifference) -> None:
+        self.watcher.follow(desired, difference)
+        for app_id in self.heirs:
+            if (app := desired.app(app_id)) is not None and app.tenant == "heir":
+                self.reached += [app_id] * (desired.holder(domain_of(app_id)) == app_id)
+
+    async def ask(
+        self, operation: str, app_id: str, domain: str = "", body: BaseModel | None = None
+    ) -> tuple[int, Any]:
+        """Call an operation of the API; returns status and body."""
+        request = make_mocked_request("GET", "/")
+        request[REQUEST_ID] = "drill"
+        path = {"app_id": app_id, "domain": domain}
+        try:
+            reply = await self._does[operation](Call(request, OPERATOR, path, None, body))
+        except ApiError as refused:
+            return refused.status, None
+        assert isinstance(reply, Reply)
+        return reply.status, reply.body
+
+
+class Lives:
+    """Two gateways, and what may happen to a domain at them."""
+
+    def __init__(self, sides: Sequence[Side], table: Table) -> None:
+        self.sides = sides
+        self.table = table
+
+    async def claim(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> str:
+        """Ask for a domain; returns its token."""
+        status, claim = await side.ask("put_domain", app_id, domain, DomainWrite(mapped=mapped))
+        assert status in (200, 201), (status, claim)
+        found = side.store.desired.claim(domain, app_id)
+        assert found is not None
+        return found.token
+
+    async def prove(self, side: Side, app_id: str, domain: str, *, mapped: bool = True) -> bool:
+        """Claim a domain and set its record; tells whether one look is enough to have it served."""
+        self.table.tokens[domain].add(await self.claim(side, app_id, domain, mapped=mapped))
+        _, claim = await side.ask("check_domain", app_id, domain)
+        return bool(claim["served"])
+
+    async def race(self, number: int) -> bool:
+        """7.8: two tenants have proven one name, and map it at the same moment."""
+        domain = f"race-{number}.example.com"
+        apps = ("shop", "blog")
+        for side, app_id in zip(self.sides, apps, strict=True):
+            assert not await self.prove(side, app_id, domain, mapped=False)
+        told = await asyncio.gather(
+            *(
+                side.ask("put_domain", app_id, domain, DomainWrite())
+                for side, app_id in zip(self.sides, apps, strict=True)
+            )
+        )
+        statuses = [status for status, _ in told]
+        if sorted(statuses) != [200, 409]:
+            print(f"  {domain}: {statuses}", flush=True)
+            return False
+        winner = apps[statuses.index(200)]
+        await until(lambda: all(s.store.desired.holder(domain) == winner for s in self.sides))
+        claims = (self.sides[0].store.desired.claim(domain, app_id) for app_id in apps)
+        return [claim is not None and claim.served for claim in claims].count(True) == 1
+
+    async def inherit(self, number: int) -> bool:
+        """7.4: an app is deleted, its record stays, and another tenant gets the id."""
+        first, second = self.sides
+        app_id = f"left-{number}"
+        domain = domain_of(app_id)
+        await first.ask("put_app", app_id, body=AppWrite(tenant="before"))
+        assert await self.prove(first, app_id, domain)
+        for side in self.sides:
+            side.heirs.add(app_id)
+        assert (await first.ask("delete_app", app_id))[0] == 204
+        assert (await second.ask("put_app", app_id, body=AppWrite(tenant="heir")))[0] == 201
+        await self.claim(second, app_id, domain)
+        _, claim = await second.ask("check_domain", app_id, domain)
+        await until(lambda: first.store.desired.revision >= second.store.desired.revision)
+        for side in self.sides:
+            side.heirs.discard(app_id)
+        return not claim["served"] and not any(app_id in side.reached for side in self.sides)
+
+    async def move(self, number: int) -> bool:
+        """7.8: the record of the old owner is gone, and the new one proves the domain."""
+        domain = f"sold-{number}.example.com"
+        first, second = self.sides
+        assert await self.prove(first, "shop", domain)
+        self.table.tokens[domain].clear()
+        return await self.prove(second, "blog", domain)
+
+
+def domain_of(app_id: str) -> str:
+    """Return the domain of an app whose id is inherited."""
+    return f"{app_id}.example.com"
+
+
+async def many(events: Iterator[Awaitable[bool]]) -> int:
+    """Let events happen, some at once; returns how many went as they must."""
+    good = 0
+
+    async def some() -> None:
+        nonlocal good
+        for event in events:
+            went_well = await event
+            good += went_well
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(AT_ONCE):
+            group.create_task(some())
+    return good
+
+
+async def drill(races: int, lives: int) -> bool:
+    """Do all of it; tells whether every name ended with who must have it."""
+    nats = Nats(jetstream=True).start()
+    gateways, table = Gateways(nats), Table()
+    sides = []
+    try:
+        for name in ("gw-1", "gw-2"):
+            sides.append(Side(await gateways.add(), table, name))
+        for app_id in ("shop", "blog"):
+            await sides[0].ask("put_app", app_id, body=AppWrite())
+        world = Lives(sides, table)
+        raced = await many(world.race(number) for number in range(races))
+        print(f"  {raced} of {races} races have one winner, and a 409", flush=True)
+        inherited = await many(world.inherit(number) for number in range(lives))
+        print(f"  {inherited} of {lives} heirs of an app's id get no request", flush=True)
+        moved = await many(world.move(number) for number in range(lives))
+        print(f"  {moved} of {lives} new owners are served after one look", flush=True)
+        await gateways.agree()
+    finally:
+        for side in sides:
+            await side.watcher.stop()
+        await gateways.stop()
+        nats.stop()
+    print(f"{raced + inherited + moved} of {races + 2 * lives} as they must")
+    return (raced, inherited, moved) == (races, lives, lives)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run it; 0 when all is as it must."""
+    parser = argparse.ArgumentParser("domain_lives", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--races", type=int, default=1_000)
+    parser.add_argument("--lives", type=int, default=100)
+    args = parser.parse_args(argv)
+    return 0 if asyncio.run(drill(args.races, args.lives)) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,116 @@
+"""The common mistakes with a domain's records, made in real zones: is each named, and mended?
+
+`python -m tests.e2e.drills.domain_mistakes`. Knot has the zone at two name servers, below a signed
+root. BIND is the resolver, and validates. The first look must name each mistake, and after what its
+hint says the next one must pass. Needs root, iproute2, Knot and BIND.
+"""
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Sequence
+from ipaddress import ip_network
+
+from smartgw.domain_checks.prober import Seen
+from smartgw.domains.proofs import PROVEN, ProofFault
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_hosts.protocol.addresses import public
+from tests.e2e.drills.customers_dns import CUSTOMERS, OTHER_ZONE, ZONE, CustomersDns, RecursiveDns
+from tests.e2e.drills.networks import Network
+from tests.support.dns.zones import zone
+from tests.support.domains.mistakes import BASE, MISTAKES, Records, Tenant, txt
+
+SECOND = "10.18.0.54"
+BOGUS = 31.0
+"""Seconds after which BIND looks again at signatures that were wrong."""
+WRONG_DS = f"1 13 2 {'0' * 64}"
+
+
+class Customer(Tenant):
+    """A tenant whose zone is at name servers; `behind` are those that have no change yet."""
+
+    def __init__(
+        self, domain: str, resolver: tuple[str, int], servers: Sequence[CustomersDns]
+    ) -> None:
+        super().__init__(domain, resolver)
+        self.behind: Sequence[CustomersDns] = ()
+        self._servers, self._zone = servers, domain.partition(".")[2]
+        self._there: dict[CustomersDns, Records] = {server: {} for server in servers}
+
+    def judge(self, address: str) -> str | None:
+        return public(address, networks=[ip_network(Network.addresses)])
+
+    def catalog(self) -> Catalog:
+        return Catalog.of([zone("* A 198.51.100.7\n", f"{BASE}.")])
+
+    def publish(self) -> None:
+        """Have the name servers show the records."""
+        for server in self._servers:
+            if server not in self.behind:
+                server.change(self._there[server], self.records, self._zone)
+                self._there[server] = dict(self.records)
+
+    async def look(self) -> Seen:
+        self.publish()
+        return await super().look()
+
+
+async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> bool:
+    """Make them one after the other; tells whether all were named and mended."""
+    good = 0
+
+    async def mended(what: str, tenant: Customer, first: Seen, reason: ProofFault) -> int:
+        after = (await tenant.look()).finding
+        passed = first.finding.reason is reason and after == PROVEN
+        print(f"  {what}: {first.finding.reason}, then {after.reason or after.verdict}", flush=True)
+        tenant.records = {}
+        tenant.publish()
+        return passed
+
+    for number, (what, (make, reason)) in enumerate(MISTAKES.items()):
+        tenant = Customer(f"shop{number}.{ZONE}", resolver, servers)
+        tenant.records = make(tenant)
+        first = await tenant.look()
+        tenant.obey(first)
+        good += await mended(what, tenant, first, reason)
+
+    tenant = Customer(f"old.{ZONE}", resolver, servers)
+    tenant.records = {(tenant.claim.domain, "AAAA"): "2001:db8::1"}
+    first = await tenant.look()
+    tenant.obey(first)
+    good += await mended("an old AAAA record", tenant, first, ProofFault.NO_CNAME)
+
+    tenant = Customer(f"behind.{ZONE}", resolver, servers)
+    tenant.records, tenant.behind = txt(tenant), servers[1:]
+    first = await tenant.look()
+    tenant.behind = ()
+    good += await mended("a name server behind", tenant, first, ProofFault.NOT_EVERYWHERE)
+
+    # The resolver has not yet been asked whether this zone is signed.
+    servers[0].change({}, {(OTHER_ZONE, "DS"): WRONG_DS}, ".")
+    tenant = Customer(f"shop.{OTHER_ZONE}", resolver, servers)
+    tenant.records = txt(tenant)
+    first = await tenant.look()
+    servers[0].change({(OTHER_ZONE, "DS"): WRONG_DS}, {}, ".")
+    await asyncio.sleep(BOGUS)
+    good += await mended("signatures by another key", tenant, first, ProofFault.DNSSEC_BOGUS)
+    wanted = len(MISTAKES) + 3
+    print(f"{good} of {wanted} mistakes named by the first look, and mended by its hint")
+    return good == wanted
+
+
+def main() -> int:
+    """Run it; 0 when all is as it must be."""
+    network = Network()
+    customers, gateway = network.machine(CUSTOMERS, SECOND), network.machine("10.18.0.1")
+    with contextlib.ExitStack() as stack:
+        with customers.inside():
+            both = (CUSTOMERS, SECOND)
+            servers = [stack.enter_context(CustomersDns(one, {}, both)) for one in both]
+        with gateway.inside():
+            resolver = stack.enter_context(RecursiveDns())
+            return 0 if asyncio.run(drill(servers, ("127.0.0.1", resolver.port))) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

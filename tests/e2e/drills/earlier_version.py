@@ -1,0 +1,151 @@
+"""This version beside an earlier one from git, on one shared state (contract 16.1, 16.4).
+
+`beside`: no app vanishes or opens at either, and what the earlier one cannot read is refused.
+`cost`: the CPU time of a plain write at 100,000 apps, at the writer and at another gateway.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from smartgw.state import jetstream
+from tests.e2e.drills.machine import cpu
+from tests.e2e.drills.registered import fill
+from tests.support.config_changes import apply, call, own, reported, said, saying
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.jetstream_api import ask
+from tests.support.paths import REPO
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET, many
+
+PARTS = "smartgw", "hosts", "dns", "certs"
+WITHOUT_RULES = "47dd1977"
+WITHOUT_CHANGES = "94edfd44"
+MOST_COST = 1.2
+WRITES, PER_SECOND = 600, 10
+
+
+class Released(Gateway):
+    """A gateway that runs the code in `source`."""
+
+    def __init__(self, cluster: Cluster, source: Path, folder: Path, name: str) -> None:
+        settings = dict(own(folder, name, {"state": {"reconcile": 3600}}))
+        del settings["plugins"]
+        super().__init__(cluster, settings)
+        self._path = python_path(source)
+
+    def command(self) -> list[str]:
+        return ["env", f"PYTHONPATH={self._path}", "PYTHONSAFEPATH=1", *super().command()]
+
+
+def python_path(source: Path) -> str:
+    """Return the PYTHONPATH with which Python runs the code in `source`."""
+    return os.pathsep.join(map(str, (source, *(source / part for part in PARTS[1:]))))
+
+
+def checked_out(commit: str, folder: Path) -> Path:
+    source = folder / commit
+    source.mkdir()
+    archive = ("git", "archive", commit, *PARTS)
+    subprocess.run(
+        ("tar", "x"), input=subprocess.check_output(archive, cwd=REPO), cwd=source, check=True
+    )
+    return source
+
+
+@contextmanager
+def own_bus() -> Iterator[Cluster]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        try:
+            yield cluster
+        finally:
+            cluster.stop()
+
+
+def beside(folder: Path, _: int) -> tuple[str, bool]:
+    with own_bus() as cluster:
+        # The earlier one makes the bucket.
+        (old,) = cluster.start(Released(cluster, checked_out(WITHOUT_RULES, folder), folder, "old"))
+        (new,) = cluster.start(Released(cluster, REPO, folder, "new"))
+        served, shut = cluster.host().app, cluster.host().app
+        wait_until(lambda: "old" in reported(new))
+        call(old, "PUT", f"/api/v3/apps/{served}", {"label": "served"}, 201)
+        apps = {shut: {"state": "suspended"}, served: {"label": "served", "limit": 999}}
+        acked = apply(new, apps=apps)["acked"]
+        errors = [
+            call(new, "PUT", f"/api/v3/apps/{served}", {"callers": ["keys"]}, 409),
+            call(new, "PUT", f"/api/v3/apps/{served}/rules", saying("no"), 409),
+            call(new, "PUT", "/api/v3/plugins", saying("no"), 409),
+            apply(new, 409, apps={shut: {"exposure": "internal"}, served: {}}),
+        ]
+        named = sum(
+            one["reason"] == "older_gateway" and "c1/old" in one["message"] for one in errors
+        )
+        vanished = sum(said(one, "served") in ("404", "503") for one in (old, new))
+        opened = sum(said(one, shut) != "503" for one in (old, new))
+        old.terminate()
+        wait_until(lambda: "old" not in reported(new))
+        apply(new, rules={served: saying("upgraded")})
+    return (
+        f"{vanished} apps vanished, {opened} opened, {len(acked)} of 2 gateways acknowledged; "
+        f"{named} of {len(errors)} unreadable writes were 409 with the older gateway's name"
+    ), (vanished, opened, len(acked), named) == (0, 0, 2, len(errors))
+
+
+def cost(folder: Path, apps: int) -> tuple[str, bool]:
+    gateways: list[Gateway] = []
+    with ExitStack() as stack:
+        for age, source in (("old", checked_out(WITHOUT_CHANGES, folder)), ("new", REPO)):
+            cluster = stack.enter_context(own_bus())
+            ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+            fill(cluster, iter(many(apps)))
+            for role in ("writer", "other"):
+                gateways.append(Released(cluster, source, folder, f"{age}-{role}"))
+                stack.callback(gateways[-1].stop)
+                gateways[-1].spawn()
+        wait_until(lambda: all(gateway.ready() for gateway in gateways), 600)
+        while max(_spent(gateways, 0, 5)) > 0.1:
+            pass  # the first copy on disk and the first version are a part of the start
+        # Long, for an error in it is multiplied.
+        idle = [spent / 30 * (WRITES / PER_SECOND + 5) for spent in _spent(gateways, 0, 30)]
+        busy = _spent(gateways, WRITES, 5)
+    each = [1000 * (spent - rest) / WRITES for spent, rest in zip(busy, idle, strict=True)]
+    ratios = each[2] / each[0], each[3] / each[1]
+    return (
+        f"a write at {apps:,} apps costs its gateway {each[2]:.2f} ms ({ratios[0]:.2f}x), "
+        f"and another one {each[3]:.2f} ms ({ratios[1]:.2f}x)"
+    ), max(ratios) <= MOST_COST
+
+
+def _spent(gateways: list[Gateway], writes: int, rest: float) -> list[float]:
+    """The CPU seconds of each gateway during some writes and `rest` seconds after them."""
+    before, began = [*map(cpu, gateways)], time.monotonic()
+    for number in range(writes):
+        for writer in gateways[::2]:
+            call(writer, "PUT", f"/api/v3/apps/app-{number}", {"limit": 7})
+        time.sleep(max(0.0, began + (number + 1) / PER_SECOND - time.monotonic()))
+    time.sleep(rest)
+    return [cpu(gateway) - earlier for gateway, earlier in zip(gateways, before, strict=True)]
+
+
+def main() -> int:
+    drills = {"beside": beside, "cost": cost}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("drill", choices=drills)
+    parser.add_argument("--apps", type=int, default=100_000)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        figure, good = drills[args.drill](Path(folder), args.apps)
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

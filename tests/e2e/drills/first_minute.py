@@ -1,0 +1,89 @@
+"""How soon `./run demo` is READY in a new clone of the last commit, with a new HOME (17.29).
+
+`python -m tests.e2e.drills.first_minute`. Needs uv on the PATH, and the package index. Tries pip
+and uv, each with and without a C compiler, and each of these also with the usual ports taken.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from itertools import product
+from pathlib import Path
+
+from tests.e2e.drills.ready import MOST_SECONDS
+from tests.support.demo import ask
+from tests.support.paths import REPO
+
+MOST_FIRST_SECONDS = 60.0
+USUAL_PORTS = 4222, 8080, 9080
+_COMPILER = re.compile(r"(^|-)(cc|gcc|clang|tcc|c89|c99|[cg]\+\+)($|-)")
+
+
+def _programs(folder: Path, *, uv: bool, compiler: bool) -> str:
+    """Return a PATH with the programs of this machine, but for those to be left out."""
+    found = {path.name: path for path in Path("/usr/bin").iterdir()}
+    found |= {"python3": Path(sys.executable).resolve(), "uv": Path(str(shutil.which("uv")))}
+    folder.mkdir()
+    for name, path in found.items():
+        if (uv or name != "uv") and (compiler or not _COMPILER.search(name)):
+            (folder / name).symlink_to(path)
+    return str(folder)
+
+
+def _until_ready(clone: Path, environment: dict[str, str]) -> float:
+    """Start the demo, write to an app, and end the demo. Return the seconds until READY."""
+    begun = time.monotonic()
+    with subprocess.Popen(
+        ["./run", "demo"], cwd=clone, env=environment, stdout=subprocess.PIPE, text=True
+    ) as demo:
+        try:
+            assert demo.stdout is not None
+            assert "READY\n" in demo.stdout  # which reads as far as that
+            seconds = time.monotonic() - begun
+            facts = json.loads((clone / ".demo/demo.json").read_text())
+            assert ask(facts, "/counter", "POST")[0] == 200
+        finally:
+            demo.send_signal(signal.SIGINT)
+    return seconds
+
+
+def _twice(*, uv: bool, compiler: bool, taken: bool) -> tuple[float, float]:
+    """Return the seconds of the first and of the second start."""
+    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+        for port in USUAL_PORTS if taken else ():
+            with suppress(OSError):  # it is taken already
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        clone = Path(home, "clone")
+        subprocess.run(["git", "clone", "--quiet", REPO, clone], check=True)
+        path = _programs(Path(home, "bin"), uv=uv, compiler=compiler)
+        environment = {name: value for name, value in os.environ.items() if "CACHE" not in name}
+        environment |= {"HOME": home, "PATH": path}
+        return _until_ready(clone, environment), _until_ready(clone, environment)
+
+
+def main() -> int:
+    """Run the drill; 0 if each start is in time."""
+    if shutil.which("uv") is None:
+        print("skipped: uv is not installed")
+        return 0
+    found = []
+    for uv, compiler, taken in product((False, True), repeat=3):
+        found.append(_twice(uv=uv, compiler=compiler, taken=taken))
+        how = f"{'uv' if uv else 'pip'}, {'a' if compiler else 'no'} compiler"
+        how += f", ports {'taken' if taken else 'free'}"
+        print("{}: {:.1f} s, then {:.1f} s".format(how, *found[-1]), flush=True)
+    first, second = map(max, zip(*found, strict=True))
+    print(f"READY after at most {first:.1f} s, the second time {second:.1f} s")
+    return 0 if first <= MOST_FIRST_SECONDS and second <= MOST_SECONDS else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

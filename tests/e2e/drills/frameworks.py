@@ -1,0 +1,295 @@
+"""Real apps behind the demo: do they know who asked them, and at which URL?
+
+`python -m tests.e2e.drills.frameworks [NAME ...] [--env DIR]`. Each app is asked in the hardest
+setting: two hosts behind sidecars, at a cluster that does not own it, behind nginx that ends TLS at
+a port of its own. FastAPI is asked in every other as well. Prints a line for each, exit code 1 for
+a fault. The apps and their settings are those of docs/apps.md. Needs nginx, node, npm and git, and
+the registries of Python's and Node's packages.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+
+from aiohttp import ClientError
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from smartgw_hosts.ownership.formula import owner
+from tests.e2e.drills import visits
+from tests.e2e.drills.beside import Beside, Program
+from tests.e2e.drills.visits import CLIENT, Place, Wrong, check
+from tests.support.gateway import wait_until
+from tests.support.paths import DATA_DIR, REPO
+from tests.support.relays import Relay
+from tests.support.servers import free_port
+
+FOLDER = DATA_DIR / "apps"
+BALANCER = "127.0.0.2"
+"""From where nginx asks the gateways, so that it can be told from their other clients."""
+
+
+@dataclass(frozen=True, slots=True)
+class App:
+    """How an app of tests/data/apps is started at port 3000, and used."""
+
+    command: str
+    visit: visits.Visit
+    sticky: bool = False
+
+
+_GUNICORN = "gunicorn --bind 127.0.0.1:3000 --threads 4"
+APPS: Mapping[str, App] = {
+    "flask": App(f"{_GUNICORN} flask_app:app", visits.streams),
+    "django": App(f"{_GUNICORN} django_app:app", visits.pages),
+    "fastapi": App("uvicorn --port 3000 fastapi_app:app", visits.streams_and_socket),
+    "express": App("node express_app.js", visits.streams),
+    "socketio": App("node socketio_app.js", visits.socketio, sticky=True),
+    "tus": App("node tus_app.js", visits.tus),
+    "git": App(f"{_GUNICORN} git_app:app", visits.git),
+}
+SDK = "uvicorn --port 3000 --timeout-keep-alive 90 fastapi_sdk:app"
+EVERYWHERE = "fastapi"
+"""The app that is asked in every setting."""
+NEEDED = ("nginx", "node", "npm", "git")
+
+
+class Stage:
+    """A demo, nginx before each of its gateways, and the packages that the apps need."""
+
+    def __init__(self, beside: Beside, environment: Path) -> None:
+        self.beside = beside
+        self.environment = environment
+        self.authority = beside.folder / "balancer.pem"
+        self.ports = {
+            (cluster_id, balanced): free_port()
+            if balanced
+            else int(cluster["http"].rpartition(":")[2])
+            for cluster_id, cluster in beside.clusters.items()
+            for balanced in (True, False)
+        }
+
+    def balance(self) -> None:
+        """Start nginx as docs/apps.md sets it up, once for each gateway."""
+        certify(self.authority)
+        own = (FOLDER / "nginx.conf").read_text()
+        head, server = own.split("server {", 1)
+        servers = [head]
+        for cluster_id, cluster in self.beside.clusters.items():
+            text = f"server {{\n    proxy_bind {BALANCER};{server}"
+            for shown, real in {
+                "listen 443 ssl": f"listen 127.0.0.1:{self.ports[cluster_id, True]} ssl",
+                ".smart-app.example": f".{self.beside.facts['base_domain']}",
+                "/etc/nginx/smart-app.pem": str(self.authority),
+                "/etc/nginx/smart-app.key": str(self.authority),
+                "10.0.0.2:8080": cluster["http"],
+            }.items():
+                assert shown in text, shown
+                text = text.replace(shown, real)
+            servers.append(text)
+        path = self.beside.folder / "nginx.conf"
+        temporary = "\n".join(
+            f"{kind}_temp_path {self.beside.folder}/nginx-{kind};"
+            for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        )
+        path.write_text(
+            f"daemon off;\nerror_log stderr;\npid {self.beside.folder}/nginx.pid;\nevents {{}}\n"
+            f"http {{\naccess_log off;\n{temporary}\n{''.join(servers)}}}\n"
+        )
+        nginx = self.beside.start(["nginx", "-c", str(path), "-e", "stderr"])
+        for cluster_id in self.beside.clusters:
+            nginx.listens(self.ports[cluster_id, True])
+        self.beside.trust(f"{BALANCER}/32")
+
+    def place(self, app: str, cluster_id: str, *, balanced: bool) -> Place:
+        """Return where the clients of an app ask for it."""
+        port = self.ports[cluster_id, balanced]
+        origin = f"{'https' if balanced else 'http'}://{app}.{self.beside.facts['base_domain']}"
+        folder = self.beside.folder / app
+        return Place(f"{origin}:{port}", port, self.authority, folder, self.environment)
+
+    def start(
+        self, command: str, folder: Path, variables: Mapping[str, str] | None = None
+    ) -> tuple[Program, int]:
+        """Start an app as docs/apps.md does, but at a free port; returns that too."""
+        port = free_port()
+        argv = shlex.split(command.replace("3000", str(port)))
+        if (program := self.environment / "python/bin" / argv[0]).exists():
+            argv[0] = str(program)
+        told = {
+            "PORT": str(port),
+            "ADDRESS": f"http://127.0.0.1:{port}",
+            "PYTHONPATH": str(self.environment),
+            "PYTHONDONTWRITEBYTECODE": "1",
+            "FILES": str(folder),
+            "REPOSITORIES": str(folder / "repositories"),
+            **(variables or {}),
+        }
+        return self.beside.start(argv, told, self.environment).listens(port), port
+
+
+def certify(path: Path) -> None:
+    """Write a certificate that vouches for itself, with its key."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "balancer")])
+    names = [x509.DNSName("*.smart-app.localhost"), x509.IPAddress(ip_address("127.0.0.1"))]
+    now = datetime.now(UTC)
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=1))
+        .not_valid_after(now + timedelta(days=1))
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    plain = serialization.NoEncryption()
+    encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    path.write_bytes(certificate.public_bytes(encoding) + key.private_bytes(encoding, form, plain))
+
+
+def prepare(environment: Path) -> None:
+    """Install what the apps need into a folder, beside copies of them."""
+    shutil.copytree(FOLDER, environment, dirs_exist_ok=True)
+    python = environment / "python"
+    packages = ["-r", str(FOLDER / "requirements.txt"), str(REPO)]
+    if shutil.which("uv"):
+        commands = [
+            ["uv", "venv", "-q", "--allow-existing", str(python)],
+            ["uv", "pip", "install", "-q", "--python", str(python), *packages],
+        ]
+    else:
+        commands = [
+            [sys.executable, "-m", "venv", str(python)],
+            [str(python / "bin/pip"), "install", "-q", *packages],
+        ]
+    commands.append(["npm", "install", "--no-audit", "--no-fund", "--silent"])
+    for command in commands:
+        subprocess.run(command, cwd=environment, check=True)
+
+
+@contextlib.contextmanager
+def served(stage: Stage, name: str, app: str, hosts: int, *, sdk: bool) -> Iterator[None]:
+    """Serve an app by so many hosts, each an app's process of its own."""
+    beside = stage.beside
+    folder = beside.folder / app
+    folder.mkdir()
+    if name == "git":
+        project = folder / "repositories/project.git"
+        subprocess.run(["git", "init", "-q", "--bare", "-b", "main", str(project)], check=True)
+        settings = ["config", "core.logAllRefUpdates", "true"]
+        subprocess.run(["git", "-C", str(project), *settings], check=True)
+    programs: list[Program] = []
+    try:
+        for number in range(hosts):
+            if sdk:
+                programs.append(with_sdk(stage, app, f"{app}-{number}"))
+            else:
+                program, port = stage.start(APPS[name].command, folder)
+                programs += [program, beside.host(app, port)]
+        yield
+    finally:
+        beside.end(*programs)
+
+
+def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
+    """Start an app that is a host of its own, and wait until a gateway has it in its table."""
+    beside = stage.beside
+    cluster = beside.clusters[owner(app, list(beside.clusters))]
+    key = beside.folder / f"{host_id}.seed"
+    of = ("--cluster", cluster["id"])
+    made = [sys.executable, "-m", "smartgw", "keygen", str(key), "--host", host_id, "--app", app]
+    subprocess.run([*made, *of], check=True, stdout=subprocess.DEVNULL)
+    beside.smartgw("enrol", host_id, "--app", app, "--key", str(key), *of).check_returncode()
+    beside.smartgw("apps", "set", app, "--limit", "6000").check_returncode()
+    variables = {
+        "CLUSTER": cluster["id"],
+        "HOST_ID": host_id,
+        "KEY": str(key),
+        "APP": app,
+        "BUS": f"nats://{cluster['nats']}",
+        "GATEWAY": f"http://{cluster['internal']}",
+    }
+    program, _ = stage.start(SDK, beside.folder / app, variables)
+    wait_until(lambda: beside.state(host_id) == "healthy", what=program.printed)
+    return program
+
+
+def visit(stage: Stage, name: str, app: str, cluster_id: str, told: str, *, balanced: bool) -> bool:
+    """Use an app as its clients do, print what was right or wrong, and return which."""
+    place = stage.place(app, cluster_id, balanced=balanced)
+    with Relay(place.port, CLIENT):
+        try:
+            if APPS[name].sticky:
+                done = stage.beside.smartgw("apps", "set", app, "--sticky", "cookie")
+                check("apps set --sticky", done.stderr[-200:], "")
+            seen = f"{', '.join(asyncio.run(APPS[name].visit(place)))} right"
+            good = True
+        except (Wrong, OSError, ClientError, TimeoutError, ValueError) as error:
+            seen, good = f"FAULT  {type(error).__name__} {error}", False
+    through = "nginx" if balanced else "-"
+    print(f"{name:<9} {told:<18} {cluster_id:<6} {through:<6} {seen}", flush=True)
+    return good
+
+
+def drill(names: Sequence[str], environment: Path, folder: Path) -> tuple[str, bool]:
+    """Return the figure and whether every app was right."""
+    prepare(environment)
+    results: list[bool] = []
+    with Beside(folder) as beside:
+        stage = Stage(beside, environment)
+        stage.balance()
+        clusters = list(beside.clusters)
+        print(f"{'app':<9} {'hosts':<18} {'asked':<6} {'by':<6} what the app knew and did")
+        for name in names:
+            app = f"real-{name}"
+            asked = next(one for one in clusters if one != owner(app, clusters))
+            with served(stage, name, app, 2, sdk=False):
+                results.append(visit(stage, name, app, asked, "2 by sidecars", balanced=True))
+            if name != EVERYWHERE:
+                continue
+            for sdk, hosts in ((False, 2), (False, 1), (True, 2), (True, 1)):
+                other = f"{app}-{'sdk' if sdk else 'sidecar'}-{hosts}"
+                told = f"{hosts} by {'SDK' if sdk else 'sidecars'}"
+                with served(stage, name, other, hosts, sdk=sdk):
+                    results += (
+                        visit(stage, name, other, one, told, balanced=balanced)
+                        for one in clusters
+                        for balanced in (True, False)
+                    )
+    figure = f"{sum(results)} of {len(results)} settings of {len(names)} apps right"
+    return figure, all(results)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill and print its figure."""
+    parser = argparse.ArgumentParser("frameworks", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(APPS)}")
+    parser.add_argument("--env", type=Path, help="folder that keeps the packages for the next time")
+    args = parser.parse_args(argv)
+    if unknown := set(args.names) - set(APPS):
+        parser.error(f"no app {', '.join(sorted(unknown))}; there are {', '.join(APPS)}")
+    if missing := [program for program in NEEDED if shutil.which(program) is None]:
+        print(f"not run, for want of {', '.join(missing)}: apt-get install nginx-light git npm")
+        return 1
+    with tempfile.TemporaryDirectory(prefix="smartgw-real-") as folder:
+        environment = args.env or Path(folder) / "environment"
+        figure, good = drill(args.names or list(APPS), environment.resolve(), Path(folder))
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,274 @@
+"""Frames that no honest client sends, against a real gateway: `python -m tests.e2e.drills.http2`.
+
+Each case goes over a connection of its own, by prior knowledge and over TLS. Its request is served,
+or refused without a host seeing it; then a plain request must be answered.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Host
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE
+from tests.support.tls import TlsDownstream, serving_https, trusting
+
+HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW, CONTINUATION = (
+    *range(5),
+    *range(6, 10),
+)
+END_STREAM, END_HEADERS = 1, 4
+SECONDS = 1.0
+"""Until what may have no answer is left alone."""
+Pair = tuple[bytes, bytes]
+
+
+class Want(StrEnum):
+    """What must become of a case; in each the gateway lives on, and hosts see nothing malformed."""
+
+    SERVED = "served"
+    REFUSED = "refused"
+    ENDED = "ended"
+    ALIVE = "alive"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    name: str
+    frames: bytes
+    want: Want
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    """A frame (RFC 9113 4.1)."""
+    return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
+
+
+def literal(name: bytes, value: bytes) -> bytes:
+    """A field without indexing, its octets as they are (RFC 7541 6.2.2)."""
+    return b"\0" + _string(name) + _string(value)
+
+
+def _string(octets: bytes) -> bytes:
+    if len(octets) < 127:
+        return bytes([len(octets)]) + octets
+    rest, length = len(octets) - 127, b"\x7f"
+    while rest > 127:
+        length += bytes([rest & 127 | 128])
+        rest >>= 7
+    return length + bytes([rest]) + octets
+
+
+def head(*more: Pair, without: bytes | None = None, **changed: bytes) -> bytes:
+    """The field section of a GET; `changed`: pseudo fields by their names."""
+    pseudo = {"method": b"GET", "scheme": b"http", "path": b"/p", "authority": HOSTNAME} | changed
+    pairs = [(b":" + name.encode(), value) for name, value in pseudo.items()]
+    return b"".join(literal(*pair) for pair in [*pairs, *more] if pair[0] != without)
+
+
+def request(section: bytes, stream: int = 1, body: bytes | None = None) -> bytes:
+    """A whole request."""
+    if body is None:
+        return frame(HEADERS, END_STREAM | END_HEADERS, stream, section)
+    return frame(HEADERS, END_HEADERS, stream, section) + frame(DATA, END_STREAM, stream, body)
+
+
+def field(name: bytes, value: bytes) -> bytes:
+    """A GET with one more field."""
+    return request(head((name, value)))
+
+
+def post(body: bytes, *more: Pair) -> bytes:
+    """A POST with more fields."""
+    return request(head(*more, method=b"POST"), 1, body)
+
+
+def served() -> Iterator[tuple[str, bytes]]:
+    """Odd, and right."""
+    yield "plain", request(head())
+    yield "te: trailers", field(b"te", b"trailers")
+    yield "host without authority", request(head((b"host", HOSTNAME), without=b":authority"))
+    yield "cookie in two fields", request(head((b"cookie", b"a=1"), (b"cookie", b"b=2")))
+    yield "a frame of an unknown kind", frame(0xFA, 0, 0, b"x" * 100) + request(head())
+
+
+def refused() -> Iterator[tuple[str, bytes]]:
+    """What could mean something else to a host of HTTP/1."""
+    smuggled = b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n"
+    chunked = (b"transfer-encoding", b"chunked")
+    yield "transfer-encoding", post(b"0\r\n\r\n" + smuggled, chunked)
+    yield "te: gzip", field(b"te", b"gzip")
+    yield "length too small", post(b"hello", (b"content-length", b"2"))
+    yield "length too large", post(b"hello", (b"content-length", b"9"))
+    yield "two lengths", post(b"hello", (b"content-length", b"5"), (b"content-length", b"6"))
+    yield "length 0 with a body", post(smuggled, (b"content-length", b"0"))
+    yield "CRLF in a value", post(b"0\r\n\r\n", (b"foo", b"b\r\ntransfer-encoding: chunked"))
+    yield "LF in a value", field(b"foo", b"b\nx: y")
+    yield "NUL in a value", field(b"foo", b"b\0c")
+    yield "space before a value", field(b"foo", b" b")
+    yield "CRLF in a name", field(b"foo: b\r\nx", b"y")
+    yield "colon in a name", field(b"transfer-encoding:chunked", b"x")
+    yield "space in a name", field(b"a b", b"x")
+    yield "capitals in a name", field(b"Foo", b"x")
+    yield "empty name", field(b"", b"x")
+    yield "connection", request(head((b"connection", b"x-own"), (b"x-own", b"1")))
+    yield "upgrade", field(b"upgrade", b"websocket")
+    yield "another host", field(b"host", b"internal.test")
+    yield "no authority", request(head(without=b":authority"))
+    yield "user in the authority", request(head(authority=b"x@" + HOSTNAME))
+    yield "CRLF in the authority", request(head(authority=HOSTNAME + b"\r\nx: y"))
+    yield "two authorities", field(b":authority", b"internal.test")
+    yield "CRLF in the path", request(head(path=b"/a b HTTP/1.1\r\nx: y"))
+    yield "empty path", request(head(path=b""))
+    yield "path without a slash", request(head(path=b"internal.test/x"))
+    yield "path with a host", request(head(path=b"http://internal.test/"))
+    yield "fragment", request(head(path=b"/p#x"))
+    yield "CRLF in the method", request(head(method=b"GET /smuggled HTTP/1.1\r\nx: "))
+    yield "method in lower case", request(head(method=b"get"))
+    yield "URL as scheme", request(head(scheme=b"http://internal.test/x?"))
+    late = literal(b":method", b"GET") + literal(b"a", b"b") + literal(b":scheme", b"http")
+    late += literal(b":path", b"/p") + literal(b":authority", HOSTNAME)
+    yield "pseudo field behind others", request(late)
+    yield "unknown pseudo field", field(b":foo", b"x")
+    yield (
+        "CONNECT",
+        request(literal(b":method", b"CONNECT") + literal(b":authority", b"internal.test:22")),
+    )
+    begun = frame(HEADERS, END_HEADERS, 1, head(method=b"POST")) + frame(DATA, 0, 1, b"x")
+    for name, value in ((b":path", b"/q"), chunked):
+        trailers = frame(HEADERS, END_STREAM | END_HEADERS, 1, literal(name, value))
+        yield f"{name.decode()} as trailer", begun + trailers
+
+
+def ended() -> Iterator[tuple[str, bytes]]:
+    """What costs the gateway more than the client."""
+    cancel = struct.pack(">I", 8)
+    resets = (request(head(), n) + frame(RST_STREAM, 0, n, cancel) for n in range(1, 6001, 2))
+    yield "3,000 resets", b"".join(resets)
+    made = (request(head(), n) + frame(WINDOW, 0, n, bytes(4)) for n in range(1, 2001, 2))
+    yield "1,000 resets that we have to make", b"".join(made)
+    more = frame(CONTINUATION, 0, 1, literal(b"a", b"b" * 1000))
+    yield "3,000 CONTINUATION", frame(HEADERS, END_STREAM, 1, head()) + more * 3000
+    # A field of 4,000 bytes, then 12,000 references to it of a byte each.
+    bomb = head() + b"\x40\x03bom" + b"\x7f\x81\x1e" + b"a" * 4000 + b"\xbe" * 12_000
+    yield "48 MB of fields in 16 KB", request(bomb)
+
+
+def alive() -> Iterator[tuple[str, bytes]]:
+    """What may have any answer."""
+    yield "extended CONNECT", request(head((b":protocol", b"websocket"), method=b"CONNECT"))
+    yield "20,000 SETTINGS", frame(SETTINGS, 0, 0) * 20_000
+    yield "20,000 PING", frame(PING, 0, 0, b"12345678") * 20_000
+    yield "20,000 PRIORITY", frame(PRIORITY, 0, 0, struct.pack(">IB", 0, 1)) * 20_000
+    begun = frame(HEADERS, END_HEADERS, 1, head(method=b"POST"))
+    yield "20,000 empty DATA", begun + frame(DATA, 0, 1) * 20_000
+    yield "window of 2 GiB more", frame(WINDOW, 0, 0, struct.pack(">I", 0x7FFFFFFF))
+    closed = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 0))
+    requests = b"".join(request(head(), n) for n in range(1, 201, 2))
+    yield "100 requests and no window", closed + requests
+
+
+CASES = [
+    Case(name, frames, want)
+    for want, cases in (
+        (Want.SERVED, served()),
+        (Want.REFUSED, refused()),
+        (Want.ENDED, ended()),
+        (Want.ALIVE, alive()),
+    )
+    for name, frames in cases
+]
+
+
+def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]:
+    """Send frames; tell whether an answer was 200, and whether the connection was ended."""
+    try:
+        client.send(PREFACE, frame(SETTINGS, 0, 0), frames)
+    except OSError:
+        return False, True
+    until = time.monotonic() + (SECONDS if want is Want.ALIVE else PATIENCE)
+    good = gone = refused = False
+    while not gone and (left := until - time.monotonic()) > 0:
+        client.buffer.clear()  # `got` keeps it all
+        if client.readable(left):
+            client.receive()
+        came = [*cut(client.got)]
+        good = any(kind == HEADERS and payload[:1] == b"\x88" for kind, payload in came)
+        refused = any(kind in (HEADERS, RST_STREAM) for kind, _ in came)
+        gone = bool(client.ended) or any(kind == GOAWAY for kind, _ in came)
+        if want is not Want.ENDED and (good or (refused and want is Want.REFUSED)):
+            break
+    return good, gone
+
+
+def cut(data: bytes | bytearray) -> Iterator[tuple[int, bytes]]:
+    """Kind and payload of each whole frame."""
+    place = 0
+    while len(data) >= place + 9:
+        size = int.from_bytes(data[place : place + 3])
+        yield data[place + 3], bytes(data[place + 9 : place + 9 + size])
+        place += 9 + size
+
+
+def fault(case: Case, host: Host, client: Downstream, after: Downstream) -> str:
+    """Say what is wrong with a case, if anything."""
+    seen = len(host.upstream.requests)
+    with client, after:
+        good, gone = exchange(client, case.frames, case.want)
+        reached = host.upstream.requests[seen:]
+        if host.upstream.errors:
+            return f"a host got {host.upstream.errors[0]}"
+        if any(b"/smuggled" in request.raw_target for request in reached):
+            return "a request was smuggled"
+        if case.want is Want.SERVED and not good:
+            return "not served"
+        if case.want is Want.REFUSED and (good or any(request.whole for request in reached)):
+            return "a host has served it"
+        if case.want is Want.ENDED and not gone:
+            return "the connection goes on"
+        return (
+            ""
+            if exchange(after, request(head()), Want.SERVED)[0]
+            else "nobody is served afterwards"
+        )
+
+
+def main() -> int:
+    """Run all cases twice; returns an exit code."""
+    cluster = Cluster(enrolled=1)
+    failed = 0
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            port, https = serving_https(Path(folder))
+            gateway = cluster.gateway(https)
+            host = cluster.host(app="shop")
+
+            def connect(tls: bool) -> Downstream:
+                if not tls:
+                    return gateway.downstream()
+                context = trusting("h2")
+                return TlsDownstream(("127.0.0.1", port), HOSTNAME.decode(), context=context)
+
+            for tls in (False, True):
+                for case in CASES:
+                    wrong = fault(case, host, connect(tls), connect(tls))
+                    if wrong:
+                        failed += 1
+                        print(f"{case.name}{' over TLS' if tls else ''}: {wrong}")
+    finally:
+        cluster.stop()
+    print(f"{2 * len(CASES) - failed} passed, {failed} failed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,79 @@
+"""Firefox and Go's client over HTTPS, which take too long for the suite (contract 3.12, 9.4)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.browser import Firefox
+from tests.support.demo_page import DemoHost, use
+from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
+from tests.support.paths import DATA_DIR
+from tests.support.tls import authority, serving_https, write_certificate
+
+CLIENT = DATA_DIR / "https_client.go"
+BUILD_SECONDS = 600.0
+"""Go compiles its whole library first."""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, int]]:
+    """The demo app, and the port at which a gateway serves it by HTTPS."""
+    cluster = Cluster(enrolled=1)
+    try:
+        folder = tmp_path_factory.mktemp("site")
+        # The tests' authority may not sign for the browser's names, which Firefox lets pass.
+        names = write_certificate(folder, "browser", [f"*.{BROWSER_DOMAIN}"])
+        port, https = serving_https(folder, files=[write_certificate(folder), names])
+        gateway = cluster.gateway(https)
+        app = cluster.new_app("shop")
+        with DemoHost(cluster, cluster.new_host_id(), app, gateway) as host:
+            wait_until(lambda: gateway.state(host.host_id) == "healthy")
+            gateway.in_table()
+            yield host, port
+    finally:
+        cluster.stop()
+
+
+async def test_firefox(site: tuple[DemoHost, int]) -> None:
+    """3.12: page, counter, server-sent events, a download and a WebSocket, by HTTP/2."""
+    host, port = site
+    try:
+        browser = Firefox()
+    except FileNotFoundError as error:
+        pytest.skip(str(error))
+    with browser:
+        async with browser.page(f"https://{host.app}.{BROWSER_DOMAIN}:{port}/") as page:
+            await use(page, host)
+            hop = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
+            assert await page.evaluate(hop) == "h2"
+
+
+def test_go(site: tuple[DemoHost, int], tmp_path: Path) -> None:
+    """3.12: a page, an upload, a download, 1,000 requests on one connection, 100 at once, and a
+    WebSocket.
+    """
+    host, port = site
+    go = shutil.which("go")
+    if go is None:
+        pytest.skip("go is not in PATH")
+    root, program = tmp_path / "root.pem", tmp_path / "client"
+    root.write_bytes(authority().root)
+    built = subprocess.run(
+        [go, "build", "-o", str(program), str(CLIENT)],
+        env={**os.environ, "CGO_ENABLED": "0", "GOTOOLCHAIN": "local"},
+        capture_output=True,
+        text=True,
+        timeout=BUILD_SECONDS,
+    )
+    assert built.returncode == 0, built.stderr
+    url = f"https://{host.app}.{BASE_DOMAIN}:{port}"
+    done = subprocess.run(
+        [program, url, f"127.0.0.1:{port}", root], capture_output=True, text=True, timeout=120
+    )
+    assert (done.stdout, done.stderr) == ("ok\n", "")

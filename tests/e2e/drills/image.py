@@ -1,0 +1,275 @@
+"""The image of infra/docker: built, then run as its user with a read-only root file system.
+
+`python -m tests.e2e.drills.image [--before ARCHIVE]`. Two gateways are upgraded from the image of
+that release, one after the other, and back; without one, the same image takes its place. buildah
+builds it without a container engine, on a minimal Debian that stands in for the one that the
+Dockerfile names. Needs root, and the Debian packages buildah and mmdebstrap; without them it says
+so and ends with 0.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from infra.release import artefacts
+from smartgw.installation import record
+from tests.support.gateway import Cluster, Gateway
+from tests.support.generations import QUICK, end, restore
+from tests.support.paths import REPO
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tls import TlsDownstream, serving_https
+
+BASE = "localhost/debian:bookworm-slim"
+PROGRAMS = ("buildah", "mmdebstrap")
+MOST_MIB = 150
+"""What the image may hold in all."""
+PACKAGES = "ca-certificates"
+INSIDE = """\
+set -e
+root=$0 data=$1 ours=$2 bus=$3 user=$4 variables=$5
+shift 5
+chroot=$(command -v chroot)
+mount --bind "$root" "$root"
+mount -o remount,bind,ro "$root"
+mount -t proc proc "$root/proc"
+mount --rbind /dev "$root/dev"
+mount -t tmpfs tmpfs "$root/tmp"
+for folder in "$ours" "$bus"; do
+  mkdir -p "$root$folder"
+  mount --bind "$folder" "$root$folder"
+  mount -o remount,bind,ro "$root$folder"
+done
+mount --bind "$data" "$root$data"
+exec env --ignore-environment $variables "$chroot" --userspec="$user:$user" --groups= "$root" "$@"
+"""
+"""Becomes a program in the image: the root file system read-only, /tmp and the state writable."""
+# How this machine gets packages. Nothing of it goes into the image.
+_SOURCES = ("/etc/apt", "/etc/pip.conf", "/etc/ssl/certs", "/usr/share/ca-certificates")
+_VARIABLES = re.compile(r"(PIP|SSL)_|(https?|no)_proxy$", re.IGNORECASE)
+
+
+def _package_sources() -> list[str]:
+    volumes = [f"--volume={path}:{path}:ro" for path in _SOURCES if os.path.exists(path)]
+    variables = [f"--build-arg={name}" for name in os.environ if _VARIABLES.match(name)]
+    return ["--pull-never", *volumes, *variables]
+
+
+class Images:
+    """buildah with a store of its own, in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._where = ("--root", str(folder / "store"), "--runroot", str(folder / "run"))
+
+    def __call__(self, *words: str) -> str:
+        """Run a command of buildah and return what it prints."""
+        environment = os.environ | {"STORAGE_DRIVER": "vfs", "BUILDAH_ISOLATION": "chroot"}
+        more = _package_sources() if words[0] == "build" else []
+        argv = ["buildah", *self._where, words[0], *more, *words[1:]]
+        done = subprocess.run(argv, stdout=subprocess.PIPE, text=True, env=environment, cwd=REPO)
+        if done.returncode:
+            raise RuntimeError(f"buildah {words[0]} failed:\n{done.stdout[-2000:]}")
+        return done.stdout.strip()
+
+    def make_base(self, name: str) -> None:
+        """Make what FROM names, in place of the official image."""
+        system = self.folder / "base.tar"
+        mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "bookworm"]
+        subprocess.run([*mirror, str(system)], check=True)
+        made = self("from", "scratch")
+        self("add", "--quiet", made, str(system), "/")
+        self("commit", "--quiet", "--rm", made, name)
+        system.unlink()
+
+    def build(self) -> Path:
+        """Build the image as a release does. Return its archive."""
+        sdist = artefacts.Builder(sys.executable, REPO, self.folder).sdist(REPO, self.folder)
+        name = artefacts.image(self, artefacts.unpack(sdist, self.folder), BASE, "new", self.folder)
+        self("rmi", name)
+        return self.folder / "smartgw-new.image.tar"
+
+    def load(self, archive: Path) -> tuple[Path, dict[str, Any]]:
+        """Return the folder with the files of an image, and what it says of how it is run."""
+        container = self("from", "--quiet", f"docker-archive:{archive}")
+        config = json.loads(self("inspect", container))["Docker"]["config"]
+        return Path(self("mount", container)), config
+
+
+class Contained(Gateway):
+    """A gateway in the image, as its user, that can write nowhere but in /tmp and its state."""
+
+    def __init__(self, cluster: Cluster, root: Path, image: dict[str, Any]) -> None:
+        # At the same place inside and outside, for commands find the operator's token there.
+        self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
+        state = {"dir": str(self._data / "state"), "bucket": BUCKET}
+        self.https_port, https = serving_https(self._data)
+        super().__init__(cluster, {**QUICK, **https, "state": state})
+        for folder in (self.folder, cluster.nats.folder):
+            folder.chmod(0o755)
+        self.use(root, image)
+
+    def use(self, root: Path, image: dict[str, Any]) -> None:
+        """Start from this image from now on, with the same state."""
+        self._image = image
+        user = int(image["User"])
+        for path in (self._data, *self._data.iterdir()):
+            os.chown(path, user, user)
+        folders = map(str, (root, self._data, self.folder, self.cluster.nats.folder))
+        inside = ("unshare", "--mount", "sh", "-c", INSIDE, *folders)
+        self._inside = [*inside, str(user), " ".join(image["Env"])]
+
+    def command(self) -> list[str]:
+        return [*self._inside, *self._image["Entrypoint"], "serve", "--config", str(self.config)]
+
+    def is_healthy(self) -> bool:
+        """Whether the image's own HEALTHCHECK says so."""
+        _, *check = self._image["Healthcheck"]["Test"]
+        check = [word.replace(":9080/", f":{self.internal_port}/") for word in check]
+        *inside, variables = self._inside
+        # Docker passes its client's proxy to every container.
+        argv = [*inside, f"{variables} http_proxy=http://127.0.0.1:1", *check]
+        return not subprocess.run(argv, stderr=subprocess.DEVNULL).returncode
+
+
+def main(argv: Sequence[str]) -> int:
+    """Build the image and try it; 0 if it is all that docs/operations.md says."""
+    parser = argparse.ArgumentParser("image", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--before", metavar="ARCHIVE", help="upgrade from this *.image.tar")
+    args = parser.parse_args(argv)
+    missing = [program for program in PROGRAMS if shutil.which(program) is None]
+    if missing or os.geteuid():
+        print(f"skipped: needs root and {', '.join(missing) or 'nothing more'}")
+        return 0
+    folder = Path(tempfile.mkdtemp(prefix="smartgw-image-"))
+    images = Images(folder)
+    try:
+        images.make_base(BASE)
+        new = images.load(images.build())
+        before = images.load(Path(args.before).resolve()) if args.before else new
+        return serves(*new) | upgraded(before, new) | recorded(*new) | judged(*new)
+    finally:
+        images("umount", "--all")
+        shutil.rmtree(folder)
+
+
+def recorded(root: Path, image: dict[str, Any]) -> int:
+    """Print what the image tells of its source and components; 0 if that is complete and true."""
+    verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
+    same = (
+        json.loads(artefacts.call("chroot", root, *verify))["source"] == record.of_source().digest
+    )
+    components = json.loads((root / artefacts.COMPONENTS).read_bytes())["components"]
+    licensed = sum(bool(component["licenses"]) for component in components)
+    builder = image["Labels"]["smartgw.builder"]
+    print(f"built by {builder}, from this source: {same}")
+    print(f"{licensed} of {len(components)} components name their licences")
+    return int(not same or licensed < len(components) or "@sha256:" not in builder)
+
+
+def judged(root: Path, image: dict[str, Any]) -> int:
+    """Print how large the image is, and what is in it that should not be."""
+    mib = size(root) / 2**20
+    tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
+    tools = [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
+    count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+    python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
+    # A new volume takes the owner of its folder.
+    assert (root / "var/lib/smartgw").stat().st_uid == int(image["User"])
+    authorities = int(artefacts.call(*python, "-c", count))
+    print(
+        f"{mib:.0f} MiB, user {image['User']}, {authorities} trusted authorities; "
+        f"shells, compilers and installers: {tools or 'none'}"
+    )
+    return int(mib > MOST_MIB or bool(tools) or not int(image["User"]) or not authorities)
+
+
+class Visits:
+    """A client of the gateway that became ready last, as through a load balancer."""
+
+    def __init__(self, hostname: str, ready: Sequence[Gateway]) -> None:
+        self.statuses: Counter[int] = Counter()
+        self._over = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(hostname, ready))
+        self._thread.start()
+
+    def _run(self, hostname: str, ready: Sequence[Gateway]) -> None:
+        while not self._over.wait(0.02):
+            self.statuses[ready[-1].ask(hostname).status] += 1
+
+    def stop(self) -> None:
+        """Return when the last one is answered."""
+        self._over.set()
+        self._thread.join()
+
+
+def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, Any]]) -> int:
+    """Replace the image of two gateways one after the other, go back, and restore the state."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
+    try:
+        ready: list[Gateway] = [Contained(cluster, *before) for _ in range(2)]
+        cluster.start(*ready)
+        host = cluster.host()
+        app = f"/api/v3/apps/{host.app}"
+        ready[0].internal(app, "PUT", {"limit": 600_000})
+        visits, kept = Visits(host.hostname, ready), []
+        for image in (after, before):
+            for _ in range(2):
+                gateway = ready.pop(0)
+                assert isinstance(gateway, Contained)
+                end(gateway)
+                gateway.use(*image)
+                gateway.start()
+                ready.append(gateway)
+                kept.append(json.loads(gateway.internal(app)[1]).get("limit") == 600_000)
+        restore(ready, app)
+        visits.stop()
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+    failed = visits.statuses.total() - visits.statuses[200]
+    print(f"upgrade, rollback, restore: {failed} of {visits.statuses.total()} requests failed")
+    return int(failed > 0 or not all(kept))
+
+
+def serves(root: Path, image: dict[str, Any]) -> int:
+    """Run the image as a gateway; 0 if it serves, is healthy and ends in order."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
+    try:
+        gateway = Contained(cluster, root, image)
+        cluster.start(gateway)
+        host = cluster.host()
+        with TlsDownstream(("127.0.0.1", gateway.https_port), host.hostname) as client:
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            status, healthy = client.answer().status, gateway.is_healthy()
+        compiled = json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
+        code = end(gateway)
+        sick = gateway.is_healthy()
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+    print(f"answered {status} by HTTPS, healthy: {healthy}, compiled: {compiled}, exit code {code}")
+    return int(status != 200 or not healthy or sick or not compiled or code != 0)
+
+
+def size(root: Path) -> int:
+    """The bytes of all files in a folder, links not followed."""
+    return sum(
+        os.lstat(os.path.join(folder, name)).st_size
+        for folder, _, names in os.walk(root)
+        for name in names
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

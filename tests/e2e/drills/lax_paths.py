@@ -1,0 +1,123 @@
+"""Guarded paths in spellings that a lax host takes for the same (contract 15.7).
+
+`python -m tests.e2e.drills.lax_paths` sends 10,000 of them and as many plain paths through a real
+gateway, and ends with how many got past the guard, and how many plain ones were refused.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+from urllib.parse import quote, unquote_to_bytes
+
+from tests.support.gateway import Cluster
+from tests.support.raw_http import Downstream
+from tests.support.servers import Nats
+
+GUARDED = ("/admin", "/admin/users", "/login", "/api/v1/keys", "/Internal/Metrics")
+GUARD = {"addresses": {"allow": ["10.0.0.0/8"]}}
+RULES: dict[str, Any] = {
+    "routes": [
+        {"name": "open", "match": [{"prefix": "/"}]},
+        {"name": "docs", "match": [{"prefix": "/docs"}, {"path": "/api/v1/{name}.json"}]},
+        *(
+            {"name": f"g{number}", "match": [{"path": path}], "plugins": [GUARD]}
+            for number, path in enumerate(GUARDED)
+        ),
+    ]
+}
+WORDS = ("x", "docs", "a%20b", "caf%C3%A9", "A", "v1.json", "page;v=2", "100%25", "api", "~me")
+
+_STEPS: tuple[Callable[[bytes], bytes], ...] = (
+    unquote_to_bytes,
+    lambda path: re.split(rb"[\0?#]", path)[0],
+    lambda path: path.replace(b"\\", b"/"),
+    lambda path: re.sub(rb";[^/]*", b"", path),
+    lambda path: re.sub(rb"//+", b"/", path),
+    lambda path: path[:-1] if len(path) > 1 and path.endswith(b"/") else path,
+    bytes.lower,
+)
+"""What a host may do to a path before it looks for it. Each decodes it once first."""
+
+
+def resources(path: bytes) -> Iterator[bytes]:
+    """Yield what a path leads to at hosts that take one step each, and at one that takes all until
+    nothing changes.
+    """
+    yield re.sub(rb"^//+[^/]*", b"", unquote_to_bytes(path))  # as a URL, which may name a host
+    for step in _STEPS:
+        yield step(unquote_to_bytes(path))
+    before = b""
+    while path != before:
+        before = path
+        for step in _STEPS:
+            path = step(path)
+    yield path
+
+
+def is_guarded(path: bytes) -> bool:
+    """Return whether a host may take a path for one of the guarded ones."""
+    exact = {guarded.encode() for guarded in GUARDED}
+    *alone, lax = resources(path)
+    cased = {path.lower() for path in exact}
+    return not exact.isdisjoint(alone[:-1]) or alone[-1] in cased or lax in cased
+
+
+def spelt(path: str, chance: random.Random) -> str:
+    """Write a path in another way."""
+    for _ in range(chance.randrange(1, 5)):
+        place = chance.randrange(len(path))
+        letter = path[place]
+        if letter == "%" or "%" in path[max(0, place - 2) : place]:
+            continue
+        code = f"%{ord(letter):02x}"
+        slashes = ("//", "\\", "%2F", "%5c", ";x=1/", "/;/") if letter == "/" and place else ()
+        others = (letter.swapcase(), code, quote(code), *slashes)
+        path = path[:place] + chance.choice(others) + path[place + 1 :]
+    start = chance.choice(("/", "/", "/", "//x/", "/%5cx/"))
+    end = chance.choice(("", "", "/", ";a", "%2f", "//", "%00", "%3Fa/b", "%2523"))
+    return start + path.lstrip("/") + end
+
+
+def plain(chance: random.Random) -> str:
+    """Return a path that no host could take for a guarded one."""
+    return "/" + "/".join(chance.choices(WORDS, k=chance.randrange(1, 5)))
+
+
+def main(count: int = 10_000) -> int:
+    """Return 1 if a guard was got around, or a plain path refused."""
+    chance = random.Random()
+    past, refused, tried = [], [], 0
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        gateway = cluster.gateway()
+        host = cluster.host()
+        for path, body in (("", {}), ("/rules", RULES)):
+            status, answer = gateway.internal(f"/api/v3/apps/{host.app}{path}", "PUT", body)
+            assert status == 201, answer
+        with gateway.downstream() as client:
+            while tried < count:
+                path = spelt(chance.choice(GUARDED), chance)
+                if is_guarded(path.encode()):
+                    tried += 1
+                    past += [path] * (status_of(client, host.hostname, path) == 200)
+            for _ in range(count):
+                path = plain(chance)
+                refused += [path] * (status_of(client, host.hostname, path) != 200)
+        cluster.stop()
+    print("\n".join([*past[:20], *refused[:20]]))
+    print(f"{len(past)} of {tried} past the guard, {len(refused)} of {count} plain ones refused")
+    return 1 if past or refused else 0
+
+
+def status_of(client: Downstream, hostname: str, path: str) -> int:
+    """Return the status of a GET."""
+    client.send(f"GET {path} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+    return client.answer("GET").status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

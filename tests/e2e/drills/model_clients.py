@@ -1,0 +1,189 @@
+"""OpenAI's and Anthropic's clients, and a model that fails, behind a gateway with budgets.
+
+`python -m tests.e2e.drills.model_clients` runs the clients against the demo's model.
+`... llmock [CALLS]` has a host break off, refuse and fail as llmock does it, and compares the cost
+of each call in the log with 14.16. `... issuer` signs in at oidc-provider-mock, and calls with its
+token. The packages are installed into a temporary folder.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+from tests.support.budget_gateway import CHAT, Metered, model
+from tests.support.gateway import BASE_DOMAIN, Host, Sidecar, wait_until
+from tests.support.paths import DATA_DIR
+from tests.support.servers import die_with, free_port
+from tests.support.upstreams import each
+
+CLIENTS = DATA_DIR / "models/clients.py"
+CALLS = 2_000
+_FAULTS = (
+    *("--stream-fault", "truncate=0.2", "--stream-fault", "disconnect=0.2"),
+    *("--error-rate", "429=0.2", "--error-rate", "500=0.1"),
+)
+
+
+def install(folder: Path, *packages: str) -> dict[str, str]:
+    """Install packages into a folder. Return the environment that finds them."""
+    uv = shutil.which("uv")
+    pip = [uv, "pip", "install", "--python", sys.executable] if uv else []
+    pip = pip or [sys.executable, "-m", "pip", "install"]
+    subprocess.run([*pip, "-q", "--target", str(folder), *packages], check=True)
+    return {**os.environ, "PYTHONPATH": str(folder)}
+
+
+def clients(folder: Path) -> int:
+    """Run the clients of both companies with a key."""
+    environment = install(folder, "openai", "anthropic")
+    with Metered(folder) as metered:
+        host = metered.app(each(model), callers=["keys"], limit=40)
+        wanted = {"apps": [host.app]}
+        status, body = metered.gateway.internal("/api/v3/keys", "POST", wanted)
+        assert status == 201, body
+        key = json.loads(body)["key"]
+        wait_until(lambda: opens(metered, host, key), what="the key in force")
+        url = f"http://127.0.0.1:{metered.gateway.port}"
+        argv = [sys.executable, str(CLIENTS), url, host.hostname, key]
+        done = subprocess.run(argv, env=environment, capture_output=True, text=True)
+        print(done.stdout + done.stderr)
+        print(f"{len(done.stdout.splitlines())} things work, exit code {done.returncode}")
+        return done.returncode
+
+
+def opens(metered: Metered, host: Host, key: str) -> bool:
+    """Return whether a key opens an app."""
+    return metered.gateway.ask(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status < 400
+
+
+@contextmanager
+def mocked(folder: Path, package: str, *words: str) -> Iterator[int]:
+    """Run the server of a package with these arguments, and return its port."""
+    environment, port, parent = install(folder, package), free_port(), os.getpid()
+    argv = [sys.executable, str(folder / "bin" / package), *words, "--port", str(port)]
+    with subprocess.Popen(
+        argv,
+        env=environment,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        preexec_fn=lambda: die_with(parent),
+    ) as process:
+        try:
+            wait_until(lambda: _listens(port), 120, package)
+            yield port
+        finally:
+            process.terminate()
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def signed_in(port: int, subject: str) -> str:
+    """Return the id token that an issuer gives a user for a code (RFC 6749 4.1)."""
+    form = {"Content-Type": "application/x-www-form-urlencoded"}
+    client = "client_id=smart-apps&redirect_uri=http://localhost/"
+    with closing(HTTPConnection("127.0.0.1", port)) as connection:
+        target = f"/oauth2/authorize?{client}&response_type=code&scope=openid"
+        connection.request("POST", target, f"sub={subject}", form)
+        answer = connection.getresponse()
+        answer.read()
+        code = answer.headers["Location"].partition("?")[2]
+        grant = f"{client}&client_secret=any&grant_type=authorization_code&{code}"
+        connection.request("POST", "/oauth2/token", grant, form)
+        return str(json.load(connection.getresponse())["id_token"])
+
+
+def issuer(folder: Path) -> int:
+    """Call workers with the tokens of an issuer of which only the address is known."""
+    claims = json.dumps({"sub": "alice", "roles": ["invoker"]})
+    with mocked(folder / "issuer", "oidc-provider-mock", "--user-claims", claims) as port:
+        url = f"http://127.0.0.1:{port}"
+        auth = {"issuer": [{"issuer": url, "audience": "smart-apps", "roles": ["caller"]}]}
+        with Metered(folder, {"auth": auth, "processes": {"workers": 2}}) as metered:
+            host = metered.app(callers=[{"issuer": url, "role": "invoker"}])
+            alice, bob = signed_in(port, "alice"), signed_in(port, "bob")
+            forged = f"{alice.rpartition('.')[0]}.{bob.rpartition('.')[2]}"
+            fields = [f"Authorization: Bearer {token}" for token in (alice, bob, forged)]
+            got = [metered.call(host, {"messages": []}, CHAT, field).status for field in fields]
+    print(f"with the role, without it and forged: {got}")
+    return int(got != [200, 403, 401])
+
+
+def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
+    """Make a call. Return its request id, and what it must cost by what the client got."""
+    call: dict[str, object] = {
+        "model": "m",
+        "messages": [{"role": "user", "content": f"call {number:04}"}],
+    }
+    call |= {"max_tokens": 100, "stream": number % 4 > 0}
+    if call["stream"]:
+        call["stream_options"] = {"include_usage": True}
+    data = json.dumps(call).encode()
+    with metered.gateway.downstream() as client:
+        head = f"POST {CHAT} HTTP/1.1\r\nHost: {hostname}\r\nAuthorization: Bearer x\r\n"
+        last = b"Content-Type: application/json\r\nConnection: close\r\n"
+        last += b"Content-Length: %d\r\n\r\n" % len(data)
+        client.send(head.encode(), last, data)
+        head_bytes, _, body = client.rest().partition(b"\r\n\r\n")
+    head = head_bytes.decode("latin1").lower()
+    request_id = re.search(r"x-request-id: (\S+)", head)
+    assert request_id is not None, head
+    chunked = "transfer-encoding: chunked" in head
+    whole = body.endswith(b"0\r\n\r\n") or not chunked
+    status = int(head.split(" ")[1])
+    if whole and (400 <= status < 500 or status == 503):
+        return request_id[1], 1
+    told = re.findall(rb'"usage": ?{[^{}]*"total_tokens": ?([0-9]+)', body)
+    if told and (whole or b"[DONE]" in body):
+        return request_id[1], int(told[-1])
+    return request_id[1], 0  # what was reserved
+
+
+def faults(folder: Path, count: int) -> int:
+    """Make calls to a model that fails in every way, and check what each one cost."""
+    with Metered(folder) as metered, mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port:
+        host_id, app = metered.cluster.new_host_id(), metered.cluster.new_app()
+        with Sidecar(metered.cluster, host_id, [app], port):
+            metered.put(app, protocol="llm", budget={"app": None, "caller": None}, limit=1_000_000)
+            hostname = f"{app}.{BASE_DOMAIN}"
+            with ThreadPoolExecutor(16) as pool:
+                made = pool.map(lambda number: broken_off(metered, hostname, number), range(count))
+                wanted = dict(made)
+            lines = {line["request_id"]: line for line in metered.entries(app, count)}
+    costs: Counter[str] = Counter()
+    wrong = []
+    for request_id, units in wanted.items():
+        line = lines[request_id]
+        kind = "reserved" if not units else "refused" if units == 1 else "used"
+        costs[f"{line['status']} {kind}"] += 1
+        if line["units"] != (units or line["reserved"]) or not line["units"]:
+            wrong.append(line)
+    print(*wrong[:5], sep="\n")
+    print(f"{count} calls: {dict(costs)}, {len(wrong)} charged otherwise than 14.16 says")
+    return 1 if wrong else 0
+
+
+def main(argv: list[str]) -> int:
+    with tempfile.TemporaryDirectory(prefix="smartgw-models-") as folder:
+        if argv[:1] == ["llmock"]:
+            return faults(Path(folder), int(argv[1]) if argv[1:] else CALLS)
+        return (issuer if argv == ["issuer"] else clients)(Path(folder))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,115 @@
+"""The catalogues of a demo of two clusters: `python -m tests.e2e.drills.models [NAME]`.
+
+`client` has OpenAI's own client use them, by a cluster whose hosts have the model and by one whose
+peer has it. The package is installed into a temporary folder. `weights` has 10,000 calls drawn.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from smartgw.cli.endpoint import ApiEndpoint, ask
+from smartgw.demo.cluster import BASE_DOMAIN, CHAT
+from tests.e2e.drills.beside import Beside
+from tests.e2e.drills.model_clients import install
+from tests.support.gateway import wait_until
+from tests.support.paths import DATA_DIR
+from tests.support.upstreams import Connection, Upstream
+
+CLIENT = DATA_DIR / "models/catalogue.py"
+CALLS = 10_000
+
+
+def scribe(connection: Connection) -> None:
+    """Answer uploads with their length, in the form of a transcription."""
+    while True:
+        text = json.dumps({"text": str(len(connection.request().body))})
+        connection.reply(text.encode(), "200 OK", "Content-Type: application/json")
+
+
+def register(beside: Beside, app_id: str, models: Mapping[str, object], **members: object) -> None:
+    """Register a catalogue, and wait until all gateways serve it."""
+    token = beside.facts["tokens"]["service"]
+    gateway = ApiEndpoint(beside.facts["clusters"][0]["internal"], token)
+    wanted = {"catalogue": {"models": models}, **members}
+    answer = ask(gateway, "PUT", f"/api/v3/apps/{app_id}", wanted)
+    assert answer.status in (200, 201), answer.body
+    for cluster in beside.facts["clusters"]:
+        wait_until(lambda http=cluster["http"]: listed(http, app_id), what=app_id)  # type: ignore[misc]
+
+
+def listed(address: str, app_id: str) -> bool:
+    """Return whether a gateway lists the models of a catalogue."""
+    connection = http.client.HTTPConnection(address)
+    connection.request("GET", "/v1/models", headers={"Host": f"{app_id}.{BASE_DOMAIN}"})
+    return connection.getresponse().status == 200
+
+
+def use(beside: Beside) -> str:
+    """Use the demo's models as OpenAI's examples do."""
+    app = Upstream(scribe)
+    beside.host("scribe", app.port)
+    uploads = {"paths": {"POST /v1/audio/transcriptions": 5}}
+    studio = {"whisper": [{"id": "w", "app": "scribe"}], "gone": [{"id": "g", "app": "nobody"}]}
+    register(beside, "studio", studio, llm=uploads)
+    register(beside, "poor", {"parrot": [{"id": "p", "app": CHAT}]}, budget={"caller": 130})
+    environment = install(beside.folder / "packages", "openai")
+    urls = [f"http://{cluster['http']}" for cluster in beside.facts["clusters"]]
+    argv = [sys.executable, str(CLIENT), BASE_DOMAIN, *urls]
+    done = subprocess.run(argv, env=environment, capture_output=True, text=True)
+    app.close()
+    assert done.returncode == 0, done.stdout + done.stderr
+    return f"{len(done.stdout.splitlines())} right answers and exceptions"
+
+
+def draw(beside: Beside) -> str:
+    """Have calls drawn 90 to 10, and compare what came with the metrics."""
+    app = Upstream(scribe)
+    beside.host("both", app.port)
+    two = [{"id": "stable", "app": "both", "weight": 9}, {"id": "canary", "app": "both"}]
+    register(beside, "drawn", {"m": two}, limit=1_000_000, budget={"app": None, "caller": None})
+    cluster, token = beside.facts["clusters"][0], beside.facts["tokens"]["service"]
+    counted(cluster, token)  # counting begins with the first question
+    connection = http.client.HTTPConnection(cluster["http"])
+    body = json.dumps({"model": "m", "input": "x"}).encode()
+    for _ in range(CALLS):
+        connection.request("POST", "/v1/embeddings", body, {"Host": f"drawn.{BASE_DOMAIN}"})
+        answer = connection.getresponse()
+        assert answer.status == 200, answer.read()
+        answer.read()
+    wait_until(lambda: counted(cluster, token).total() == CALLS, what="all calls in the metrics")
+    found = counted(cluster, token)
+    app.close()
+    assert found == Counter(one.one("x-smartgw-deployment") for one in app.requests if one.body)
+    assert abs(found["canary"] - CALLS / 10) <= CALLS / 100, found
+    return f"{found['stable']:,} and {found['canary']:,} of {CALLS:,} calls, as in the metrics"
+
+
+def counted(cluster: Mapping[str, Any], token: str) -> Counter[str]:
+    """Return the calls of each deployment, as the metrics have them."""
+    connection = http.client.HTTPConnection(cluster["internal"])
+    connection.request("GET", "/metrics/apps", headers={"Authorization": f"Bearer {token}"})
+    text = connection.getresponse().read().decode()
+    line = r'smartgw_upstream_requests_total\{app="drawn",route="m",upstream="(\w+)"\} (\d+)'
+    return Counter({name: int(count) for name, count in re.findall(line, text)})
+
+
+def main(names: list[str]) -> None:
+    """Run the named parts, or all."""
+    parts = {"client": use, "weights": draw}
+    with tempfile.TemporaryDirectory() as folder, Beside(Path(folder), "--clusters", "2") as beside:
+        for name in names or parts:
+            print(f"{name}: {parts[name](beside)}", flush=True)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,184 @@
+"""Does an ordinary day wake anybody? Deploys, restarts and a scanner, while nothing is wrong.
+
+`python -m tests.e2e.drills.noise [--minutes 15] [--short]`. Two clusters of two gateways each share
+the state. In 15 minutes, 100 apps are deployed: both hosts of each restart one after the other,
+every fourth without a word, and its record changes. 20 times a gateway restarts in order. Clients
+use the gateways that a load balancer would, and one client looks for hostnames. Prints the figure
+last; exit code 1 if a gateway listed a critical problem.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import random
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, Host
+from tests.support.generations import end
+from tests.support.raw_http import BadAnswer
+from tests.support.servers import free_port
+from tests.support.state_stores import BUCKET
+
+CLUSTERS = ("c1", "c2")
+APPS = 6
+"""Of each cluster."""
+DEPLOY_SECONDS = 9.0
+RESTART_SECONDS = 44.0
+SETTINGS = {
+    "state": {"bucket": BUCKET},
+    "processes": {"unready_wait": 1.0, "drain": 5.0},
+    "discovery": {"heartbeat": 1.0, "missed": 15},
+}
+
+
+class Day:
+    """What goes on, in threads, until `over`."""
+
+    def __init__(self, clusters: Federation) -> None:
+        self._clusters = clusters
+        self._up = [one for cluster in clusters.clusters.values() for one in cluster.gateways]
+        self._hosts = {
+            app: [clusters.host(cluster, app) for _ in range(2)]
+            for cluster in CLUSTERS
+            for app in [clusters.app(cluster) for _ in range(APPS)]
+        }
+        self._deploys = itertools.cycle(self._hosts)
+        self.over = threading.Event()
+        self.counts: Counter[str] = Counter()
+        self.problems: dict[tuple[str, str], str] = {}
+        """The messages of all that was ever listed, by severity and id."""
+
+    def run(self, seconds: float) -> None:
+        """Let it go on for so long."""
+        tasks = [
+            (self._deploy, DEPLOY_SECONDS),
+            (self._restart, RESTART_SECONDS),
+            (self._visit, 0.05),
+            (self._scan, 0.1),
+            (self._look, 0.5),
+        ]
+        threads = [threading.Thread(target=self._repeat, args=task) for task in tasks]
+        for thread in threads:
+            thread.start()
+        self.over.wait(seconds)
+        self.over.set()
+        for thread in threads:
+            thread.join()
+        self._look()
+
+    def _repeat(self, task: Callable[[], None], every: float) -> None:
+        due = time.monotonic() + every
+        while not self.over.wait(max(0.0, due - time.monotonic())):
+            due += every
+            task()
+
+    # ---- what operators do ----
+
+    def _deploy(self) -> None:
+        """Restart both hosts of an app, and change what is decided about it."""
+        app = next(self._deploys)
+        number = self.counts["deploys"]
+        record = {"labels": {"release": f"{number}"}}
+        with suppress(OSError):  # it has just begun to restart
+            self._up[0].internal(f"/api/v3/apps/{app}", "PUT", record)
+        for place, host in enumerate(self._hosts[app]):
+            self.counts["hosts restarted"] += 1
+            self._hosts[app][place] = self._again(host, told=self.counts["hosts restarted"] % 4)
+        self.counts["deploys"] += 1
+
+    def _again(self, host: Host, *, told: int) -> Host:
+        cluster = host.cluster
+        if told:
+            host.stop()
+        else:
+            cluster.beating.discard(host)
+            host.upstream.close()
+        cluster.hosts.remove(host)
+        # As long as a small program takes to start.
+        time.sleep(0.5)
+        again = cluster.host(app=host.apps, host_id=host.host_id, wait=False)
+        self.over.wait(2.0)
+        return again
+
+    def _restart(self) -> None:
+        """Restart a gateway in order. The load balancer has left it before."""
+        gateway = self._up.pop(0)
+        end(gateway)
+        gateway.start()
+        self._up.append(gateway)
+        self.counts["gateways restarted"] += 1
+
+    # ---- what clients do ----
+
+    def _visit(self) -> None:
+        app = random.choice([*self._hosts])
+        self.counts["requests"] += 1
+        status = self._ask(f"{app}.{BASE_DOMAIN}", "/")
+        self.counts["failed requests"] += status != 200
+
+    def _scan(self) -> None:
+        name = f"{random.choice(('admin', 'vpn', 'mail', 'test'))}{random.randrange(10_000)}"
+        target = random.choice(("/", "/wp-login.php", "/.env", "/a/../../etc/passwd"))
+        self.counts["scans"] += 1
+        self._ask(f"{name}.{random.choice((BASE_DOMAIN, 'example.com'))}", target)
+
+    def _ask(self, hostname: str, target: str) -> int:
+        with suppress(OSError, BadAnswer):
+            return random.choice(self._up[:3]).ask(hostname, target).status
+        return 0
+
+    # ---- what is told ----
+
+    def _look(self) -> None:
+        for gateway in self._up[:3]:
+            with suppress(OSError):
+                listed = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
+                self.counts["looks"] += 1
+                for one in listed:
+                    self.problems.setdefault((one["severity"], one["id"]), one["message"])
+
+
+def second_gateways(clusters: Federation) -> Sequence[Gateway]:
+    """Start one more gateway in each cluster, which the directory lists."""
+    ports = {one: free_port() for one in CLUSTERS}
+    for one, port in ports.items():
+        clusters.urls[one].append(clusters._url(one, port))
+    clusters.follow()
+    return [clusters.start(one, port) for one, port in ports.items()]
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the day and print what was told."""
+    parser = argparse.ArgumentParser("noise", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--minutes", type=float, default=15.0)
+    parser.add_argument("--short", action="store_true", help="for 2 minutes, at the same pace")
+    args = parser.parse_args(argv)
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="smartgw-noise-"))
+        settings = {**SETTINGS}
+        clusters = stack.enter_context(
+            Federation(Path(folder), CLUSTERS, settings=settings, jetstream=True)
+        )
+        second_gateways(clusters)
+        day = Day(clusters)
+        day.run(120.0 if args.short else 60 * args.minutes)
+    for (severity, kind), message in sorted(day.problems.items()):
+        print(f"{severity:<9} {kind}: {message}")
+    critical = sum(severity == "critical" for severity, _ in day.problems)
+    told = ", ".join(f"{count:,} {what}" for what, count in day.counts.items())
+    print(f"{critical} critical problems; {told}")
+    return 1 if critical else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

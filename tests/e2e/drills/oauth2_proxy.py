@@ -1,0 +1,100 @@
+"""A real login service in front of an app (contract 15.13).
+
+`python -m tests.e2e.drills.oauth2_proxy`.
+
+Needs the program oauth2-proxy, such as conda-forge's. Logs in by its form, as a browser does, then
+asks for a page, uploads, and opens a WebSocket.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import socket
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from tests.support.plugin_gateway import Plugged
+from tests.support.raw_http import Answer
+from tests.support.servers import Server
+from tests.support.upstreams import HANDSHAKE, accept, each
+
+OPTIONS = (
+    *("--provider=github", "--client-id=none", "--client-secret=none", "--email-domain=*"),
+    *("--cookie-secret=0123456789abcdef", "--cookie-secure=false", "--reverse-proxy=true"),
+    *("--upstream=static://202", "--set-xauthrequest=true"),
+)
+
+
+def rules(url: str) -> dict[str, Any]:
+    """Return the rules that docs/plugins.md shows."""
+    auth = {"forward_auth": {"url": url, "fields": ["X-Auth-Request-User"]}}
+    own = {"name": "login", "match": [{"prefix": "/oauth2"}], "to": "login", "preserve_host": True}
+    app = {"name": "app", "plugins": [auth]}
+    return {"routes": [own, app], "upstreams": {"login": {"urls": [url]}}}
+
+
+class LoginService(Server):
+    """oauth2-proxy with one user: anna, sesame."""
+
+    def command(self) -> list[str]:
+        hashed = base64.b64encode(hashlib.sha1(b"sesame", usedforsecurity=False).digest()).decode()
+        users = self.folder / "users"
+        users.write_text(f"anna:{{SHA}}{hashed}\n")
+        own = (f"--http-address=127.0.0.1:{self.port}", f"--htpasswd-file={users}")
+        return ["oauth2-proxy", *own, *OPTIONS]
+
+    def ready(self) -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", self.port)) == 0
+
+
+def main() -> int:
+    """Return 1 if an answer is not as it must be."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LoginService() as service,
+        Plugged(Path(folder)) as plugged,
+    ):
+        return use(plugged, f"http://127.0.0.1:{service.port}")
+
+
+def use(plugged: Plugged, url: str) -> int:
+    """Use an app behind the service, without and with a login."""
+    host, chat = plugged.app(rules(url)), plugged.app(rules(url), each(accept))
+
+    def ask(path: str, method: str = "GET", *fields: str, body: bytes = b"") -> Answer:
+        return plugged.gateway.ask(host.hostname, path, method, *fields, body=body)
+
+    def websocket(cookie: str) -> int:
+        with plugged.gateway.downstream() as client:
+            head = HANDSHAKE.format(hostname=chat.hostname).removesuffix("\r\n")
+            client.send(f"{head}Cookie: {cookie}\r\n\r\n".encode())
+            return client.answer().status
+
+    page = ask("/page?x=1", "GET", "Accept: text/html")
+    form = b"username=anna&password=sesame&rd=%2Fpage"
+    kind = "Content-Type: application/x-www-form-urlencoded"
+    login = ask("/oauth2/sign_in", "POST", kind, body=form)
+    cookie = login.all("set-cookie")[-1].partition(b";")[0].decode()
+    got = json.loads(ask("/page", "GET", f"Cookie: {cookie}", "X-Auth-Request-User: eve").body)
+    users = [value for name, value in got["headers"] if name.lower() == "x-auth-request-user"]
+    upload = ask("/up", "POST", f"Cookie: {cookie}", body=bytes(300_000))
+    found = {
+        "a page without login": (page.status, 403),
+        "the login": ((login.status, login.one("location")), (302, "/page")),
+        "the user": (users, ["anna"]),
+        "an upload": (json.loads(upload.body)["body"], 300_000),
+        "a WebSocket without login": (websocket("a=b"), 403),
+        "a WebSocket": (websocket(cookie), 101),
+    }
+    wrong = {name: got for name, (got, wanted) in found.items() if got != wanted}
+    print(f"{len(found) - len(wrong)} of {len(found)} as expected{f': {wrong}' if wrong else ''}")
+    return 1 if wrong else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

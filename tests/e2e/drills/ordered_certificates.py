@@ -1,0 +1,569 @@
+"""Certificates that gateways order by themselves, from pebble as the authority (contract 9)."""
+
+import asyncio
+import contextlib
+import json
+import signal
+import ssl
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, Self, cast
+
+import dns.message
+import dns.query
+import nats
+import pytest
+
+from smartgw import cli
+from smartgw.certificates.records import CertificateRecord, certificate_key
+from smartgw.state.vault import Vault
+from smartgw_certs.local import new_authority
+from smartgw_hosts import keyfile
+from tests.support.certs.acme2certifier import SIGNS_AS, Acme2Certifier
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Config,
+    Gateway,
+    seed_file,
+    wait_until,
+)
+from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.tls import TlsDownstream, write_certificate
+
+ISSUED = "Issued certificate serial"
+
+
+class Elsewhere:
+    """Another platform, or a CDN. Its HTTPS has a certificate of its own."""
+
+    address = "127.0.0.9"
+
+    def __init__(self, folder: Path, name: str, web: int, port: int) -> None:
+        authority = new_authority("elsewhere", "example.com", time.time())
+        self.root = authority.root.decode()
+        files = folder / "elsewhere.pem", folder / "elsewhere.key"
+        for path, content in zip(files, authority.sign([name], time.time()), strict=True):
+            path.write_bytes(content)
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(*files)
+        self._servers = [
+            ThreadingHTTPServer((self.address, at), partial(_Page, directory=str(folder)))
+            for at in (web, port)
+        ]
+        self._servers[1].socket = context.wrap_socket(self._servers[1].socket, server_side=True)
+        for server in self._servers:
+            threading.Thread(target=server.serve_forever).start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for server in self._servers:
+            server.shutdown()
+            server.server_close()
+
+
+class _Page(SimpleHTTPRequestHandler):
+    def log_message(self, *_: object) -> None:
+        """Say nothing."""
+
+
+class Site:
+    """Two clusters of one gateway that share a bucket, the second with workers. Pebble asks the
+    first one's DNS, and looks by HTTP at the second, where all of `*.here.example.com` leads.
+
+    Each test has names of its own, and leaves none to be ordered.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.nats = Nats(jetstream=True).start()
+        self.clusters = [Cluster(name, self.nats, enrolled=1) for name in ("one", "two")]
+        self.dns, self.ports = free_port(), (free_port(), free_port())
+        self.gateways: list[Gateway] = []
+        # Names that were proven once need no proof again, whichever gateway is frozen.
+        self.pebble = Pebble(dns_port=self.dns, PEBBLE_AUTHZREUSE="100")
+        self.vault = seed_file(folder / "vault.seed", "vault")
+        self.web = free_port()
+        for number, port in enumerate(self.ports):
+            listen = {"https": [f"127.0.0.1:{port}"]}
+            changes: dict[str, dict[str, object]] = {
+                "listen": {**listen, **({"http": [f"127.0.0.1:{self.web}"]} if number else {})},
+                "certs": {
+                    "authorities": [self.pebble.directory],
+                    "authority_ca": str(self.pebble.ca_file),
+                    "http_port": self.web,
+                },
+                "domains": {"networks": ["127.0.0.0/8", "::1/128"]},
+                "vault": {"key_file": str(self.vault)},
+                "state": {"dir": str(folder / f"state-{number}")},
+                "log": {
+                    "access": str(folder / f"access-{number}.log"),
+                    "audit": str(folder / f"audit-{number}.jsonl"),
+                },
+                "processes": {"workers": 1 + number},
+            }
+            if number == 0:
+                changes["dns"] = {"listen": [f"127.0.0.1:{self.dns}"], "rate": 0}
+            made = Gateway(self.clusters[number], changes)
+            self.clusters[number].gateways.append(made)
+            self.gateways.append(made)
+        self.pebble.look_at(self.web)
+        self.pebble.start()
+        for gateway in self.gateways:
+            gateway.spawn()
+        for gateway in self.gateways:
+            gateway.wait_ready()
+        self.call("PUT", "/api/v3/dns/zones/example.com", {"nameservers": ["ns.example.com."]})
+        self.lead("*.here.example.com", "127.0.0.1")
+        self.call("PUT", "/api/v3/dns/app-wildcards", {"addresses": ["127.0.0.1"]})
+        self.valid(BASE_DOMAIN)
+
+    def call(self, method: str, path: str, body: object) -> Any:
+        status, answer = self.gateways[0].internal(path, method, body)
+        assert status in (200, 201, 204), answer
+        return json.loads(answer or b"null")
+
+    def record(self, name: str, kind: str, *values: str) -> None:
+        """Set the records of a name."""
+        path = f"/api/v3/dns/zones/example.com/rrsets/{name}/{kind}"
+        self.call("PUT", path, {"ttl": 60, "rdata": values})
+
+    def lead(self, name: str, address: str) -> None:
+        """Have a name lead to this address."""
+        self.record(name, "A", address)
+
+    def renew(self, name: str) -> None:
+        """Have a certificate ordered now."""
+        self.call("POST", f"/api/v3/certificates/{name}/renew", None)
+
+    def app(self, *names: str) -> None:
+        """Register an app with these hostnames."""
+        self.call("PUT", f"/api/v3/apps/{names[0].partition('.')[0]}", {"hostnames": names})
+
+    def valid(self, *names: str) -> None:
+        """Wait until these names have certificates, and no order runs."""
+
+        def done(name: str) -> bool:
+            shown = self.listed(name)
+            return shown["state"] == "valid" and not shown["gateway"]
+
+        for name in names:
+            wait_until(partial(done, name), what=partial(self.listed, name))
+
+    def proofs(self, name: str) -> int:
+        """How often pebble had a name proven: once for its first order, and never again."""
+        return self.pebble.log().count(f'Value:"{name}"')
+
+    def listed(self, name: str, gateway: Gateway | None = None) -> dict[str, Any]:
+        """What a gateway, the first one by default, says of a certificate."""
+        status, body = (gateway or self.gateways[0]).internal("/api/v3/certificates")
+        assert status == 200, body
+        found = {one["name"]: one for one in json.loads(body)["certificates"]}
+        return cast("dict[str, Any]", found.get(name, {"state": "unknown"}))
+
+    def reason(self, name: str) -> str:
+        """Why a name has no newer certificate."""
+        return self.listed(name).get("reason") or ""
+
+    def degraded(self) -> str:
+        """What the gateways say is wrong."""
+        return "\n".join(one.internal("/readyz")[1].decode() for one in self.gateways)
+
+    def shown(
+        self, port: int, hostname: str, context: ssl.SSLContext | None = None
+    ) -> bytes | None:
+        """The certificate that a client gets and accepts, None without one."""
+        context = context or ssl.create_default_context(cadata=self.pebble.root().decode())
+        with (
+            contextlib.suppress(ssl.SSLError, ConnectionError),
+            TlsDownstream(("127.0.0.1", port), hostname, context=context) as client,
+        ):
+            return client.socket.getpeercert(binary_form=True)
+        return None
+
+    def stop(self) -> None:
+        for cluster in self.clusters:
+            cluster.stop()
+        self.pebble.stop()
+        self.nats.stop()
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    made = Site(tmp_path_factory.mktemp("certificates"))
+    yield made
+    made.stop()
+
+
+def test_base_domains_and_apps_domains_have_certificates(site: Site) -> None:
+    """9.1, 9.2: a base domain by dns-01 in our own zone, an app's by http-01 at every worker; one
+    order for all gateways.
+    """
+    own = "shop.here.example.com"
+    site.app(own)
+    for name in (f"shop.{BASE_DOMAIN}", own):
+        for port in site.ports:
+            wait_until(lambda name=name, port=port: site.shown(port, name), what=name)  # type: ignore[misc]
+        assert site.shown(site.ports[0], name) == site.shown(site.ports[1], name)
+    assert site.proofs(own) == 1
+
+
+def test_names_that_are_due_at_once_have_one_order_each(site: Site) -> None:
+    """9.3: however many gateways know that they are due."""
+    before = site.pebble.log().count(ISSUED)
+    names = [f"n{number}.here.example.com" for number in range(6)]
+    site.app(*names)
+    site.valid(*names)
+    assert site.pebble.log().count(ISSUED) == before + len(names)
+
+
+def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
+    """9.3, 9.5: asked for, it is ordered again, and the old one serves until then."""
+    name = "renewed.here.example.com"
+    site.app(name)
+    wait_until(lambda: site.shown(site.ports[0], name), what=site.degraded)
+    before = site.shown(site.ports[0], name)
+    site.renew(name)
+    wait_until(lambda: site.shown(site.ports[0], name) != before)
+    after = site.shown(site.ports[0], name)
+    assert after is not None
+    wait_until(lambda: site.shown(site.ports[1], name) == after)
+
+
+def test_a_challenge_is_not_redirected(site: Site) -> None:
+    """3.1, 9.4: a renewal's token is served over plain HTTP while all else goes to HTTPS (R50).
+
+    Pebble follows redirects, so the test asks by itself, for the order of a third gateway.
+    """
+    name, gateway = "redirected.here.example.com", site.gateways[0]
+    key, path = certificate_key(name), "/.well-known/acme-challenge/token"
+    site.app(name)
+    site.valid(name)
+    wait_until(lambda: gateway.ask(name).status == 308)
+    record = CertificateRecord.decode(key, asyncio.run(_stored(site.nats))[key])
+    ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
+    asyncio.run(_store(site.nats, ordering))
+    wait_until(lambda: gateway.ask(name, path).body == b"token.print")
+    assert [gateway.ask(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
+    asyncio.run(_store(site.nats, record))
+    # Without an order the token is the app's own, and this app has no host.
+    wait_until(lambda: b"no_upstream" in gateway.ask(name, path).body)
+
+
+def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
+    """9.3: after 60 s without a write another takes the order over, and what the first one does
+    with it later counts for nothing.
+    """
+    name, (first, second) = "frozen.here.example.com", site.gateways
+    site.app(name)
+    site.valid(name)
+    site.pebble.freeze()
+    site.renew(name)
+    wait_until(lambda: site.listed(name)["gateway"])
+    holder = next(one for one in site.gateways if _id(one) == site.listed(name)["gateway"])
+    other = second if holder is first else first
+    holder.freeze()
+    site.pebble.thaw()
+    wait_until(lambda: site.listed(name, other)["gateway"] == _id(other), within=2 * PATIENCE)
+    holder.thaw()
+    site.valid(name)
+    shown = site.shown(site.ports[0], name)
+    assert shown is not None
+    wait_until(lambda: site.shown(site.ports[1], name) == shown)
+
+
+def test_an_order_that_would_fail_is_not_made(site: Site) -> None:
+    """9.2: we look first; the reason says what is wrong, and at which address."""
+    name = "elsewhere.example.com"
+    site.lead(name, "127.0.0.1")
+    site.record(name, "AAAA", "::1")
+    site.app(name)
+    wait_until(lambda: "::1" in site.reason(name))
+    assert site.reason(name).startswith("http_unreachable: ")
+    assert name not in site.pebble.log()
+    site.call("DELETE", f"/api/v3/dns/zones/example.com/rrsets/{name}/AAAA", None)
+    site.renew(name)
+    site.valid(name)
+
+
+def test_another_cluster_must_see_it_too(site: Site) -> None:
+    """9.2: a firewall shows a domain to one cluster only, so no order is wasted."""
+    name, walled = "walled.here.example.com", site.gateways[1]
+    settings = walled.config.read_text()
+
+    def reload(text: str) -> None:
+        before = walled.log().count("is in force\n")
+        walled.config.write_text(text)
+        walled.signal(signal.SIGHUP)
+        wait_until(lambda: walled.log().count("is in force\n") > before)
+
+    # It orders nothing itself, and looks at a port where nobody is.
+    reload(settings.replace(f"http_port = {site.web}", "http_port = 1\ndomains = false"))
+    site.app(name)
+    wait_until(lambda: "http_unreachable" in site.reason(name))
+    assert site.reason(name).endswith("(from two)")
+    assert name not in site.pebble.log()
+    reload(settings)
+    site.renew(name)
+    site.valid(name)
+
+
+def test_a_strangers_sni_orders_nothing(site: Site) -> None:
+    """9.2: who asks for a name gets an alert, and nothing else comes of it (caddy 4014)."""
+    before = site.pebble.log().count("order")
+    assert site.shown(site.ports[0], "stranger.example.org") is None
+    assert "stranger.example.org" not in site.pebble.log()
+    assert site.pebble.log().count("order") == before
+
+
+def test_a_certificate_is_there_before_its_traffic(
+    site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """9.4, 9.7: an operator brings it to all gateways at once; a faulty one is refused."""
+    name = "moved.example.com"
+    authority = new_authority("elsewhere", "example.com", time.time())
+    chain, key = authority.sign([name], time.time())
+    (tmp_path / "site.pem").write_bytes(chain)
+    (tmp_path / "site.key").write_bytes(key)
+    files = ["--certificate", str(tmp_path / "site.pem"), "--key", str(tmp_path / "site.key")]
+    where = ["--endpoint", f"127.0.0.1:{site.gateways[0].internal_port}"]
+    assert cli.main(["certs", "replace", "other.example.com", *files, *where]) == 1
+    assert "it is not for other.example.com" in capsys.readouterr().err
+    assert cli.main(["certs", "replace", name, *files, *where]) == 0
+    site.app(name)
+    context = ssl.create_default_context(cadata=authority.root.decode())
+    for port in site.ports:
+        wait_until(lambda port=port: site.shown(port, name, context))  # type: ignore[misc]
+    assert name not in site.pebble.log()
+
+
+def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
+    """9.2: a domain behind a CDN, or at another platform, gets no order by HTTP, and the reason
+    names the address. With a delegation its certificate is there before its traffic.
+    """
+    name, port = "moving.example.com", site.ports[1]
+    site.clusters[1].host(app="moving")
+    over, failed, met = threading.Event(), list[str](), Counter[str]()
+
+    def visit(context: ssl.SSLContext) -> None:
+        while not over.wait(0.1):
+            query = dns.message.make_query(name, "A")
+            try:
+                (found,) = dns.query.udp(query, "127.0.0.1", PATIENCE, site.dns).answer
+                with TlsDownstream((found[0].address, port), name, context=context) as client:
+                    client.send(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+                    assert client.answer().status == 200
+                met[found[0].address] += 1
+            except Exception as error:
+                failed.append(repr(error))
+
+    with Elsewhere(tmp_path, name, site.web, port) as elsewhere:
+        site.lead(name, elsewhere.address)
+        context = ssl.create_default_context(cadata=site.pebble.root().decode() + elsewhere.root)
+        visitor = threading.Thread(target=visit, args=(context,))
+        visitor.start()
+        site.app(name)
+        wait_until(lambda: site.reason(name).startswith(f"http_answer: {elsewhere.address}: "))
+        assert name not in site.pebble.log()
+        # Ordered all the same, it is refused; the next order knows nothing of that.
+        site.renew(name)
+        wait_until(lambda: site.reason(name).startswith("unauthorized: "))
+        site.call("PUT", "/api/v3/apps/moving", {})
+        domain = f"/api/v3/apps/moving/domains/{name}"
+        claim = site.call("PUT", domain, {})
+        record = next(one for one in claim["expected"] if one["proof"] == "delegation")
+        site.record(record["name"], "CNAME", f"{record['value']}.")
+        assert site.call("POST", f"{domain}/check", None)["served"]
+        wait_until(lambda: site.listed(name)["next_at"])
+        site.renew(name)
+        for each in site.ports:
+            wait_until(partial(site.shown, each, name), what=partial(site.listed, name))
+        site.lead(name, "127.0.0.1")
+        wait_until(lambda: met["127.0.0.1"] >= 20 or failed)
+        over.set()
+        visitor.join()
+    assert failed == []
+    assert met[elsewhere.address]
+
+
+def test_status_and_metrics_count_certificates(site: Site) -> None:
+    """9.9, 11.3: by state, and how long the one lasts that ends first."""
+    site.app("nowhere.example.com")
+    wait_until(lambda: site.listed("nowhere.example.com")["since"])
+    shown = site.listed("nowhere.example.com")
+    assert (shown["state"], shown["failures"]) == ("missing", 0)
+    assert shown["hint"].startswith("let port 80 of this address reach a gateway")
+    assert shown["next_at"] > shown["since"]
+    status = json.loads(site.gateways[0].internal("/api/v3/status")[1])["certificates"]
+    assert "nowhere.example.com" in status["missing"]
+    assert 0 < status["seconds_left"] < 91 * 86_400
+    metrics = site.gateways[0].internal("/metrics")[1].decode()
+    assert f'smartgw_certificates{{state="valid"}} {status["states"]["valid"]}\n' in metrics
+
+
+def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
+    """9.4: its key goes with it; a name that comes back gets a certificate as any other."""
+    name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
+    asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
+    wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
+    site.app(name)
+    site.valid(name)
+
+
+def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
+    """9.4: no private key stands in a log, an answer of the API, the state or a file of ours."""
+    vault = Vault([keyfile.load(site.vault)])
+    secrets = {
+        record: vault.open(record, json.loads(value)["key"])
+        for record, value in asyncio.run(_stored(site.nats)).items()
+        if json.loads(value).get("key")
+    }
+    assert len(secrets) >= 3
+    # The first line of a key is the same for many.
+    canaries = {record: secret.splitlines()[2] for record, secret in secrets.items()}
+    seen = [site.nats.folder, *(gateway.folder for gateway in site.gateways), site.vault.parent]
+    assert (site.vault.parent / "audit-0.jsonl").stat().st_size
+    texts = [path.read_bytes() for folder in seen for path in folder.rglob("*") if path.is_file()]
+    for path in ("/api/v3/certificates", "/api/v3/status", "/metrics", "/readyz"):
+        texts += [gateway.internal(path)[1] for gateway in site.gateways]
+    assert any(BASE_DOMAIN.encode() in text for text in texts)
+    assert [record for record, key in canaries.items() if any(key in one for one in texts)] == []
+
+
+async def _store(server: Nats, record: CertificateRecord) -> None:
+    """Write a record as another gateway would."""
+    client = await nats.connect(server.url)
+    try:
+        bucket = await client.jetstream().key_value("smartgw-certs")
+        await bucket.put(certificate_key(record.names[0]), record.encode())
+    finally:
+        await client.close()
+
+
+async def _stored(server: Nats) -> dict[str, bytes]:
+    """What the bucket of certificates holds, by key."""
+    client = await nats.connect(server.url)
+    try:
+        bucket = await client.jetstream().key_value("smartgw-certs")
+        return {key: (await bucket.get(key)).value or b"" for key in await bucket.keys()}
+    finally:
+        await client.close()
+
+
+def test_an_authority_of_our_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """9.1: names that no public authority signs are signed by ours, whose root a command prints.
+    11.1: a reload ends the orders, and has them begin again.
+    """
+    port = free_port()
+    changes: Config = {
+        "listen": {"https": [f"127.0.0.1:{port}"]},
+        "certs": {
+            "authorities": ["letsencrypt"],
+            "files": [write_certificate(tmp_path, "other", ["only.smart-app.test"])],
+        },
+        "vault": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
+    }
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster("own", nats, enrolled=1)
+    gateway = cluster.gateway(changes)
+    where = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
+
+    def told(*words: str) -> str:
+        assert cli.main(["certs", *words, *where]) == 0
+        return capsys.readouterr().out
+
+    wait_until(lambda: told("list").count(" valid ") == 2)
+    context = ssl.create_default_context(cadata=told("root"))
+    with TlsDownstream(("127.0.0.1", port), f"shop.{BASE_DOMAIN}", context=context) as client:
+        assert client.socket.getpeercert() is not None
+    assert f"*.{BASE_DOMAIN}" in told("show", BASE_DOMAIN)
+    assert "ordered" in told("renew", BASE_DOMAIN)
+    text = gateway.config.read_text()
+
+    def reload(authorities: str, status: int) -> None:
+        gateway.config.write_text(text.replace('["letsencrypt"]', authorities))
+        gateway.signal(signal.SIGHUP)
+        wait_until(lambda: gateway.internal("/api/v3/certificates")[0] == status)
+
+    reload("[]", 404)
+    reload('["letsencrypt"]', 200)
+    wait_until(lambda: told("list").count(" valid ") == 2)
+    cluster.stop()
+    nats.stop()
+
+
+def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
+    """9.2, 9.3: dns-persist-01 needs neither traffic nor a new record; the authority's window for
+    the renewal is known to all gateways. A CAA record for another account prevents an order.
+    """
+    name = "www.example.com"
+    resolver = Resolver(missing)
+    changes: Config = {
+        "listen": {"https": ["127.0.0.1:0"]},
+        "vault": {"key_file": str(seed_file(tmp_path / "own.seed", "own"))},
+        # Whatever is in no zone of ours has no CAA records.
+        "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
+    }
+    with Acme2Certifier() as authority, Nats(jetstream=True) as server:
+        certs = {"authorities": [authority.directory], "profile": "shortlived"}
+        cluster = Cluster("own", server, enrolled=1)
+        gateway = cluster.gateway({**changes, "certs": certs})
+
+        def read() -> dict[str, Any]:
+            found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
+            return found
+
+        wait_until(lambda: read()["accounts"])
+        (account,) = read()["accounts"].values()
+        value = f'"{SIGNS_AS}; accounturi={account}"'
+        zone = "/api/v3/dns/zones/example.com"
+        records = f"{zone}/rrsets/_validation-persist.{name}/TXT"
+        for path, body in (
+            (zone, {"nameservers": ["ns.example.com."]}),
+            (records, {"ttl": 60, "rdata": [value]}),
+            ("/api/v3/apps/shop", {"hostnames": [name]}),
+        ):
+            assert gateway.internal(path, "PUT", body)[0] in (200, 201)
+
+        def stored() -> dict[str, Any]:
+            key = certificate_key(name)
+            found: dict[str, Any] = json.loads(asyncio.run(_stored(server)).get(key, b"{}"))
+            return found
+
+        wait_until(lambda: any(stored().get("window", ())))
+        assert stored()["window"][1] == stored()["not_after"]
+        barred = {"ttl": 60, "rdata": [f'0 issue "{SIGNS_AS}; accounturi={account}0"']}
+        assert gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", barred)[0] == 201
+        hostnames = {"hostnames": ["barred.example.com"]}
+        assert gateway.internal("/api/v3/apps/barred", "PUT", hostnames)[0] == 201
+        wait_until(lambda: "caa: " in str(read()["certificates"]))
+        (order,) = authority.orders()
+        assert order["profile"] == "shortlived"
+        cluster.stop()
+    resolver.close()
+
+
+def test_https_goes_on_after_a_restart_without_the_bus(site: Site) -> None:
+    """9.9, 11.2: a gateway serves the certificates that it had, whatever else is away."""
+    name, port = f"shop.{BASE_DOMAIN}", site.ports[0]
+    wait_until(lambda: site.shown(port, name))
+    before, gateway = site.shown(port, name), site.gateways[0]
+    gateway.terminate()
+    site.nats.kill()
+    gateway.spawn()
+    wait_until(lambda: site.shown(port, name) == before, what=gateway.log)
+    site.nats.start()
+    gateway.wait_ready()
+
+
+def _id(gateway: Gateway) -> str:
+    return f"gateway-{gateway.port}"

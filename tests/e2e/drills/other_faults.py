@@ -1,0 +1,222 @@
+"""Further faults of a running demo, each a real one (contract 17.7). See
+`tests.e2e.drills.on_call`.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from http.client import HTTPConnection, HTTPException
+from typing import Final
+
+from smartgw.cli.demo_faults import BrokenDemo, _changed, _meanwhile
+from smartgw.state import jetstream
+from smartgw.state.records import app_key
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.messages import Message, MessageKind, encode
+from tests.support.gateway import Publisher, seed_file
+from tests.support.programs import SMARTGW
+from tests.support.servers import free_port
+
+CLIENT: Final = "127.0.0.79"
+_LATE: Final = """
+import runpy, time
+right = time.time_ns
+time.time_ns = lambda: right() - 100 * 10**9
+runpy.run_module("smartgw", run_name="__main__", alter_sys=True)
+"""
+"""`smartgw` on a machine whose clock is slow."""
+
+
+@contextmanager
+def _clients(demo: BrokenDemo, path: str = "/echo", rate: float = 10.0) -> Iterator[None]:
+    """Have a client use the app at its owner."""
+
+    def send(stop: threading.Event) -> None:
+        while not stop.wait(1 / rate):
+            connection = HTTPConnection(demo.owner["http"], timeout=10, source_address=(CLIENT, 0))
+            with suppress(OSError, HTTPException):
+                connection.request("GET", path, headers={"Host": demo.app["hostname"]})
+                connection.getresponse().read()
+            connection.close()
+
+    with _meanwhile(send):
+        yield
+
+
+def _smartgw(demo: BrokenDemo, *words: str) -> None:
+    """Run a command for the demo."""
+    argv = [*SMARTGW, *words, "--dir", str(demo.folder)]
+    subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
+
+
+@contextmanager
+def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
+    """Run one more host of the app. `key`: a file in the demo's folder."""
+    bus = [part for one in demo.clusters for part in ("--bus", f"nats://{one['nats']}")]
+    argv = [
+        *(start or SMARTGW),
+        *("host", f"http://{demo.owner['internal']}", "--app", demo.app["app_id"]),
+        *("--cluster", demo.owner["id"], "--host-id", host_id),
+        *("--key", str(demo.folder / key), "--listen", f"127.0.0.1:{free_port()}", *bus),
+    ]
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.send_signal(signal.SIGTERM)
+
+
+@contextmanager
+def _app_down(demo: BrokenDemo) -> Iterator[None]:
+    """End all hosts of a cluster in order."""
+    pids = tuple(demo.owner["pids"]["hosts"].values())
+    for pid in pids:
+        os.kill(pid, signal.SIGTERM)
+    try:
+        yield
+    finally:
+        demo.revive(pids)
+
+
+@contextmanager
+def _app_suspended(demo: BrokenDemo) -> Iterator[None]:
+    """Suspend an app that is in use."""
+    _smartgw(demo, "apps", "suspend", demo.app["app_id"])
+    try:
+        with _clients(demo):
+            yield
+    finally:
+        _smartgw(demo, "apps", "resume", demo.app["app_id"])
+
+
+@contextmanager
+def _clock_skew(demo: BrokenDemo) -> Iterator[None]:
+    """Run an enrolled host whose clock is wrong."""
+    name = "late-1"
+    seed_file(demo.folder / f"{name}.seed", name)
+    words = ("--key", str(demo.folder / f"{name}.seed"), "--app", demo.app["app_id"])
+    _smartgw(demo, "enrol", name, "--cluster", demo.owner["id"], *words)
+    with _host(demo, name, f"{name}.seed", sys.executable, "-c", _LATE):
+        yield
+
+
+@contextmanager
+def _forged_messages(demo: BrokenDemo) -> Iterator[None]:
+    """Publish what a host has not signed."""
+    host_id = next(iter(demo.owner["pids"]["hosts"]))
+    bus = Publisher(int(demo.owner["nats"].rpartition(":")[2]))
+
+    def forge(stop: threading.Event) -> None:
+        for number in range(1, 1_000):
+            now = int(time.time() * 1000)
+            message = Message(MessageKind.LEAVE, host_id, now, number, now, None)
+            bus.publish(*encode(message, demo.owner["id"], Identity.from_seed(bytes(32))))
+            if stop.wait(0.5):
+                return
+
+    with _meanwhile(forge):
+        yield
+    bus.close()
+
+
+@contextmanager
+def _host_duplicate(demo: BrokenDemo) -> Iterator[None]:
+    """Run a second process with the key of a host."""
+    host_id, pid = next(iter(demo.owner["pids"]["hosts"].items()))
+    with _host(demo, host_id, f"{host_id}.seed"):
+        yield
+    # The older one gets requests again once it has restarted.
+    with demo.without(pid):
+        pass
+
+
+@contextmanager
+def _host_not_enrolled(demo: BrokenDemo) -> Iterator[None]:
+    """Run a host that nobody has enrolled."""
+    seed_file(demo.folder / "stranger.seed", "stranger")
+    with _host(demo, "stranger", "stranger.seed"):
+        yield
+
+
+@contextmanager
+def _hosts_lost(demo: BrokenDemo) -> Iterator[None]:
+    """Kill a host that is in use."""
+    pid = next(iter(demo.owner["pids"]["hosts"].values()))
+    with _clients(demo), demo.without(pid):
+        yield
+
+
+@contextmanager
+def _restart_needed(demo: BrokenDemo) -> Iterator[None]:
+    """Change a setting that a reload ignores."""
+    file = demo.folder / f"{demo.first['id']}-gateway.toml"
+    text = file.read_text().replace("unready_wait = 0", "unready_wait = 0\nworkers = 2")
+    (pid,) = demo.first["pids"]["gateway"]
+    with _changed(file, text, lambda: os.kill(pid, signal.SIGHUP)):
+        yield
+
+
+@contextmanager
+def _state_unreadable(demo: BrokenDemo) -> Iterator[None]:
+    """Write a record that no gateway can read."""
+    bus = Publisher(int(demo.first["nats"].rpartition(":")[2]))
+    subject = jetstream.subject("smartgw", app_key("broken"))
+    bus.publish(subject, b"{}")
+    yield
+    bus.publish(subject, b"", b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n")
+    bus.flush()
+    bus.close()
+
+
+def _damaged(name: str) -> Callable[[BrokenDemo], AbstractContextManager[None]]:
+    """Return a fault that damages a file. `name`: `{}` stands for the owner's id."""
+
+    @contextmanager
+    def damage(demo: BrokenDemo) -> Iterator[None]:
+        with _changed(demo.folder / name.format(demo.owner["id"]), "[nonsense"):
+            yield
+
+    return damage
+
+
+OTHERS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]] = {
+    "app_down": _app_down,
+    "app_failing": partial(_clients, path="/status/500"),
+    "app_suspended": _app_suspended,
+    "clock_skew": _clock_skew,
+    "directory_down": _damaged("clusters.json"),
+    "enrolment_rejected": _damaged("{}-enrolment.toml"),
+    "forged_messages": _forged_messages,
+    "host_duplicate": _host_duplicate,
+    "host_not_enrolled": _host_not_enrolled,
+    "hosts_lost": _hosts_lost,
+    "issuer_down": _damaged("issuer.jwks.json"),
+    "restart_needed": _restart_needed,
+    "state_unreadable": _state_unreadable,
+}
+"""By the id of the problem."""
+OTHERS_KNOWN_AFTER: Final[dict[str, tuple[float, float]]] = {
+    # Hosts that leave in order may come back: a restart is no problem. Then they have to start.
+    "app_down": (10.0, 10.0),
+    # It takes 20 requests, and is judged by the last minute.
+    "app_failing": (3.0, 65.0),
+    "app_suspended": (1.0, 2.0),
+    # A program has to start first. Who is silent may come back within 30 s.
+    "clock_skew": (5.0, 35.0),
+    "directory_down": (2.0, 2.0),
+    "enrolment_rejected": (2.0, 2.0),
+    "forged_messages": (1.0, 62.0),
+    "host_duplicate": (20.0, 35.0),
+    "host_not_enrolled": (5.0, 35.0),
+    "hosts_lost": (3.0, 5.0),
+    "issuer_down": (2.0, 2.0),
+    "restart_needed": (1.0, 1.0),
+    "state_unreadable": (1.0, 1.0),
+}
+"""See `on_call.KNOWN_AFTER`."""

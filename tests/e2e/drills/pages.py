@@ -1,0 +1,105 @@
+"""Ten operators' pages are open at a gateway with 10,000 hosts and 100,000 apps: who notices?
+
+`python -m tests.e2e.drills.pages [--hosts 10000] [--apps 100000] [--seconds 30] [--short]`. Prints
+the latency of traffic without and with them; exit code 1 when it was too much.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import sys
+import threading
+from collections.abc import Sequence
+from urllib.parse import quote
+
+from smartgw.state import jetstream
+from tests.e2e.drills.machine import Meter, alone, change, many_files, unharmed
+from tests.e2e.drills.many_hosts import HEARTBEAT, Crowd
+from tests.e2e.drills.paced import Paced
+from tests.e2e.drills.registered import apps, fill
+from tests.support.gateway import Cluster, Gateway
+from tests.support.jetstream_api import ask
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+
+MOST_RATIO = 1.5
+PAGES = (
+    "overview/clusters events?last=8 traffic",
+    *("overview/apps", "overview/apps?sort=-requests", "overview/apps?match=77"),
+    *("overview/hosts", "overview/hosts?sort=-requests", "overview/hosts?match=1"),
+    *("overview/clusters", "domains?limit=1000", "events?last=100"),
+)
+"""What each page follows, beside the problems."""
+
+
+class Reader:
+    """A page that reads its stream. `events` counts them."""
+
+    def __init__(self, gateway: Gateway, paths: str) -> None:
+        self.events = 0
+        self._connection = http.client.HTTPConnection("127.0.0.1", gateway.internal_port)
+        fields = {"Authorization": f"Bearer {gateway.operator_token()}"}
+        path = f"/api/v3/live?of={quote(f'problems {paths}')}"
+        self._connection.request("GET", path, headers=fields)
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self) -> None:
+        with self._connection.getresponse() as response:
+            while line := response.readline():
+                self.events += line.startswith(b"data:")
+
+
+def drill(args: argparse.Namespace) -> tuple[str, bool]:
+    """Return the figure and whether it is good enough."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=args.hosts + 2)
+    paced = crowd = None
+    try:
+        ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+        fill(cluster, apps(args.apps, 1))
+        with alone(cluster, {"state": {"bucket": BUCKET}}) as gateway:
+            paced = Paced(cluster, gateway, rate=args.rate)
+            ids = [cluster.new_host_id() for _ in range(args.hosts)]
+            crowd = Crowd(cluster, ids, int(3 * args.seconds / HEARTBEAT) + 3, ahead=2.0)
+            print(f"{args.hosts} hosts after {crowd.all_challenged():.1f} s", flush=True)
+            paced.during(HEARTBEAT)
+            meter = Meter(gateway)
+            before, alone_load = paced.during(args.seconds), meter.read()
+            print(f"without pages: {before}", flush=True)
+            readers = [Reader(gateway, paths) for paths in PAGES]
+            paced.during(HEARTBEAT)
+            meter = Meter(gateway)
+            during, load = paced.during(args.seconds), meter.read()
+            print(f"with pages: {during}", flush=True)
+            events = [reader.events for reader in readers]
+            more = load.control - alone_load.control
+            told = f"{len(PAGES)} pages with {min(events)} to {max(events)} events"
+            figure = f"{told}: {more:+.2f} cores, {change(before, during)}"
+            return figure, min(events) > 0 and unharmed(before, during, MOST_RATIO)
+    finally:
+        for part in (crowd, paced):
+            if part is not None:
+                part.stop()
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill and print its figure."""
+    parser = argparse.ArgumentParser("pages", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--hosts", type=int, default=10_000)
+    parser.add_argument("--apps", type=int, default=100_000)
+    parser.add_argument("--seconds", type=float, default=30.0)
+    parser.add_argument("--rate", type=float, default=500.0, help="requests a second")
+    parser.add_argument("--short", action="store_true", help="1,000 hosts, 10,000 apps, 10 s")
+    args = parser.parse_args(argv)
+    if args.short:
+        args.hosts, args.apps, args.seconds = 1_000, 10_000, 10.0
+    many_files()
+    figure, good = drill(args)
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,312 @@
+"""Slow apps, apps that end, and whoever stands still: who answers then (contract 3.7, 5.1).
+
+`python -m tests.e2e.drills.patience [slow] [frozen] [restarts] [--reads 1000] [--seconds 20]
+[--restarts 50]`. Each prints its figure; the last line is that of the last one. Exit code 1 when a
+request failed that need not have, a write came twice, or a slow read ran more than once.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, USUAL, Cluster, Gateway, Sidecar, wait_until
+from tests.support.servers import Server
+from tests.support.upstreams import Connection, Request, Upstream, each
+
+IDS = ("c1", "c2", "c3")
+OWNER = "c2"
+MOST_SECONDS = 5.0
+"""That a read may take while a host, a gateway or a whole cluster stands still."""
+STILL = 12.0
+"""Seconds for which they do."""
+
+
+@dataclass
+class Asked:
+    """One request as its client saw it."""
+
+    method: str
+    target: str
+    status: int
+    seconds: float
+    cluster: str
+    body: str
+    cut: bool
+    """Whether the head of an answer came, but not all of its body."""
+
+
+async def ask(at: tuple[str, int], hostname: str, method: str, target: str) -> Asked:
+    """Send one request on a connection of its own; status 0 when there is no answer."""
+    begun, status, fields, body = time.monotonic(), 0, dict[str, str](), b""
+    with contextlib.suppress(OSError, EOFError, TimeoutError):
+        async with asyncio.timeout(90):
+            reader, writer = await asyncio.open_connection(*at)
+            head = f"{method} {target} HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: 0\r\n\r\n"
+            writer.write(head.encode())
+            lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+            fields = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines[1:])}
+            body = await reader.readexactly(int(fields.get("content-length", 0)))
+            status = int(lines[0].split()[1])
+            writer.close()
+    took = time.monotonic() - begun
+    cluster = fields.get("x-failover-cluster", "")
+    return Asked(method, target, status, took, cluster, body.decode(), bool(fields) and not status)
+
+
+@dataclass
+class Load:
+    """Clients that read and write all the time, each request with a target of its own."""
+
+    places: Sequence[tuple[str, int]]
+    hostname: str
+    clients: int = 4
+    asked: list[Asked] = field(default_factory=list)
+    over: bool = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Ask while the block lasts, and await what is under way at its end."""
+        thread = threading.Thread(target=lambda: asyncio.run(self._run()))
+        thread.start()
+        try:
+            yield
+        finally:
+            self.over = True
+            thread.join()
+
+    async def _run(self) -> None:
+        kinds = [(at, method) for at in self.places for method in ("GET", "POST")]
+        await asyncio.gather(
+            *(self._client(number, *kind) for number in range(self.clients) for kind in kinds)
+        )
+
+    async def _client(self, number: int, at: tuple[str, int], method: str) -> None:
+        for count in range(1 << 30):
+            if self.over:
+                return
+            target = f"/{at[1]}/{method}/{number}/{count}"
+            self.asked.append(await ask(at, self.hostname, method, target))
+            await asyncio.sleep(0.02)
+
+
+def twice(requests: Sequence[Request]) -> list[str]:
+    """The writes that came more than once."""
+    came = Counter(r.raw_target.decode() for r in requests if r.method == "POST")
+    return [target for target, count in came.items() if count > 1]
+
+
+# ---- slow apps ----
+
+
+def slow(args: argparse.Namespace) -> int:
+    """So many reads of so many seconds, at all gateways, for apps that every cluster has."""
+
+    def work(connection: Connection, request: Request) -> None:
+        time.sleep(args.seconds)
+        connection.reply()
+
+    with tempfile.TemporaryDirectory() as folder, Federation(Path(folder), IDS) as clusters:
+        apps = [clusters.app(owner) for owner in IDS]
+        hosts = [clusters.host(one, app, each(work)) for app in apps for one in IDS]
+        places = [gateway.public for gateway in clusters.gateways.values()]
+
+        async def run() -> list[Asked]:
+            return await asyncio.gather(
+                *(
+                    ask(places[n % 3], clusters.hostname(apps[n // 3 % 3]), "GET", f"/{n}")
+                    for n in range(args.reads)
+                )
+            )
+
+        asked = asyncio.run(run())
+        runs = Counter(r.raw_target for host in hosts for r in host.upstream.requests)
+    statuses = Counter(one.status for one in asked)
+    more = sum(count > 1 for count in runs.values())
+    slowest = max(one.seconds for one in asked)
+    print(
+        f"{args.reads} reads of {args.seconds:g} s: {statuses[200]} answered, the last after "
+        f"{slowest:.1f} s, {more} ran more than once ({dict(statuses)})"
+    )
+    return int(statuses[200] < args.reads or more > 0)
+
+
+# ---- whoever stands still ----
+
+
+def frozen(_: argparse.Namespace) -> int:
+    """A host, the gateway and all of the owner's cluster, one after the other, under load."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        settings = {**USUAL, "rates": {"requests": 1_000_000}}
+        clusters = stack.enter_context(Federation(Path(folder), IDS, settings=settings))
+        app = clusters.app(OWNER)
+        upstreams = [Upstream(each(_answer)) for _ in IDS]
+        cluster = clusters.clusters[OWNER]
+        hosts = [
+            stack.enter_context(
+                Sidecar(cluster, cluster.new_host_id(), [app], upstream.port, raw=False)
+            )
+            for upstream in upstreams[:2]
+        ]
+        other = clusters.clusters["c1"]
+        stack.enter_context(
+            Sidecar(other, other.new_host_id(), [app], upstreams[2].port, raw=False)
+        )
+        owner = clusters.gateways[OWNER]
+        places = [clusters.gateways[one].public for one in IDS]
+        others = [place for place in places if place != owner.public]
+        cases: dict[str, tuple[list[Server], list[tuple[str, int]]]] = {
+            "a host": ([hosts[0]], places),
+            "all hosts": ([*hosts], places),
+            "the gateway": ([owner], others),
+            "the cluster": ([owner, *hosts], others),
+        }
+        faults = 0
+        for name, (still, asked_at) in cases.items():
+            load = Load(asked_at, clusters.hostname(app))
+            with load.running():
+                time.sleep(2)
+                for server in still:
+                    server.freeze()
+                time.sleep(STILL)
+                for server in still:
+                    server.thaw()
+                time.sleep(3)
+            faults += _report(name, load, upstreams)
+            for upstream in upstreams:
+                upstream.requests.clear()
+            wait_until(lambda: all(owner.state(h.host_id) == "healthy" for h in hosts), 60, "back")
+        print(f"4 ways to stand still, {faults} faults")
+        return int(faults > 0)
+
+
+def _answer(connection: Connection, request: Request) -> None:
+    connection.read_body(request)
+    connection.reply()
+
+
+def _report(name: str, load: Load, upstreams: Sequence[Upstream]) -> int:
+    reads = [one for one in load.asked if one.method == "GET"]
+    failed = [one for one in reads if one.status != 200]
+    late = [one for one in reads if one.seconds > MOST_SECONDS]
+    again = twice([request for upstream in upstreams for request in upstream.requests])
+    writes = Counter(one.status for one in load.asked if one.method == "POST")
+    print(
+        f"{name}: {len(reads)} reads, {len(failed)} failed, the slowest after "
+        f"{max(one.seconds for one in reads):.2f} s; writes {dict(writes)}, {len(again)} came twice"
+    )
+    for one in [*failed[:5], *late[:5]]:
+        print(f"  {one}")
+    return len(failed) + len(late) + len(again)
+
+
+# ---- apps that end ----
+
+
+class App(Server):
+    """An app in a process of its own, which writes down what it begins."""
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-m", "tests.e2e.drills.patience", "--serve", str(self.port)]
+
+    def ready(self) -> bool:
+        return True
+
+    @property
+    def begun(self) -> set[str]:
+        """The targets of all requests that it has begun."""
+        return set(self.log().split())
+
+
+def restarts(args: argparse.Namespace) -> int:
+    """An app that is killed and started again and again, while its sidecar stays."""
+    cluster = Cluster()
+    steady, ending = App(), App()
+    with ExitStack() as stack:
+        stack.callback(cluster.stop)
+        gateway: Gateway = cluster.gateway()
+        app = cluster.new_app()
+        for server in (steady, ending):
+            stack.enter_context(server)
+            stack.enter_context(
+                sidecar := Sidecar(cluster, cluster.new_host_id(), [app], server.port, raw=False)
+            )
+        load = Load([gateway.public], f"{app}.{BASE_DOMAIN}")
+        with load.running():
+            for _ in range(args.restarts):
+                ending.kill()
+                time.sleep(0.1)
+                ending.start()
+                state = partial(gateway.state, sidecar.host_id)
+                wait_until(lambda state=state: state() == "healthy", 60, "the host's return")  # type: ignore[misc]
+                time.sleep(0.2)
+        served = len(ending.begun)
+        failed = [one for one in load.asked if one.status != 200]
+        # The app writes head and body one after the other, and may end between the two.
+        under_way = [one for one in failed if one.cut or '"upstream_reset"' in one.body]
+        reads = sum(one.method == "GET" for one in under_way)
+    others = len(failed) - len(under_way)
+    print(
+        f"{args.restarts} restarts, {len(load.asked)} requests, {served} served by that app: "
+        f"{len(under_way)} were given to it as it ended ({reads} reads), {others} others failed"
+    )
+    for one in [one for one in failed if one not in under_way][:10]:
+        print(f"  {one}")
+    return int(others > 0 or served == 0)
+
+
+def serve(port: int) -> None:
+    """Answer on this port, and print each target when its request begins."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def answer(self) -> None:
+            print(self.path, flush=True)
+            time.sleep(0.005)
+            self.send_response(200)
+            self.send_header("Content-Length", "2")
+            self.end_headers()
+            self.wfile.write(b"ok")
+
+        do_GET = do_POST = answer
+
+        def log_message(self, *args: object) -> None: ...
+
+    ThreadingHTTPServer.request_queue_size = 128
+    ThreadingHTTPServer(("127.0.0.1", port), Handler).serve_forever()
+
+
+DRILLS = {"slow": slow, "frozen": frozen, "restarts": restarts}
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser("patience", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(DRILLS))
+    parser.add_argument("--reads", type=int, default=1_000)
+    parser.add_argument("--seconds", type=float, default=20.0, help="that a slow read takes")
+    parser.add_argument("--restarts", type=int, default=50)
+    parser.add_argument("--serve", type=int, metavar="PORT", help="be the app that is restarted")
+    args = parser.parse_args(argv)
+    if args.serve:
+        serve(args.serve)
+    if unknown := set(args.names) - set(DRILLS):
+        parser.error(f"no drill {', '.join(unknown)}; there are {', '.join(DRILLS)}")
+    return max([DRILLS[name](args) for name in args.names or DRILLS])
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,39 @@
+"""How soon the demo is READY: in a new folder, then again and again in the same one.
+
+`python -m tests.e2e.drills.ready [--times 4]`. Prints the slowest; exit code 1 when that is too
+slow.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+
+MOST_SECONDS = 5.0
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill."""
+    parser = argparse.ArgumentParser("ready", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--times", type=int, default=4)
+    args = parser.parse_args(argv)
+    taken: list[float] = []
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, "-m", "smartgw", "demo", "--dir", folder, "--port", "0"]
+        for _ in range(args.times):
+            begun = time.monotonic()
+            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
+                assert demo.stdout is not None
+                assert "READY\n" in demo.stdout  # which reads as far as that
+                taken.append(time.monotonic() - begun)
+                demo.terminate()
+    print(f"READY after {max(taken):.1f} s, the slowest of {len(taken)}")
+    return 0 if max(taken) <= MOST_SECONDS else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,272 @@
+"""Clients that reset their connection at every moment of an exchange, beside others (3.6, 6.1).
+
+`python -m tests.e2e.drills.resets [--seconds 30] [--seed 1]`. Two clusters own an app each and
+forward the other's; one counts callers in a Valkey, one in memory. 20 clients reset, 10 read and
+write. Fails when one of the ten lost an answer or had a write done twice, when a request was known
+by another address than its client's, or when a window is not exact. Prints the figure last.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import socket
+import struct
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.e2e.drills.machine import metrics
+from tests.support.federation import Federation
+from tests.support.gateway import wait_until
+from tests.support.servers import Valkey
+from tests.support.upstreams import Connection, Request, each
+
+RESETTING, WORKING = 20, 10
+LIMIT = 1_000_000
+PATIENCE = 20.0
+_RESET = struct.pack("ii", 1, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """What a client says until it resets. After each part but the last it waits for an answer.
+
+    {plain}, {slow} and {stream} are targets with version and Host. `pause`: seconds between the
+    last part and the reset.
+    """
+
+    parts: tuple[str, ...]
+    pause: float = 0.0
+
+
+_GET = "GET {plain}\r\n\r\n"
+MOMENTS = {
+    "before the head": Moment(("",)),
+    "within the head": Moment(("GET {plain}\r\nAccep",)),
+    "behind the head": Moment((_GET,)),
+    "behind a write": Moment(("POST {plain}\r\nContent-Length: 2\r\n\r\nhi",)),
+    "in the body": Moment(("POST {plain}\r\nContent-Length: 5000\r\n\r\nhi",), 0.002),
+    "in a chunk": Moment(("POST {plain}\r\nTransfer-Encoding: chunked\r\n\r\n9\r\nhi",), 0.002),
+    "while a read waits": Moment(("GET {slow}\r\n\r\n",), 0.01),
+    "while a write waits": Moment(("POST {slow}\r\nContent-Length: 0\r\n\r\n",), 0.01),
+    "in the answer": Moment(("GET {stream}\r\n\r\n", "")),
+    "later in the answer": Moment(("GET {stream}\r\n\r\n", ""), 0.005),
+    "behind an answer": Moment((_GET, "")),
+    "behind the next head": Moment((_GET, _GET)),
+    "in the next body": Moment((_GET, "POST {plain}\r\nContent-Length: 9\r\n\r\nhi")),
+    "behind twenty heads": Moment((_GET * 20,)),
+    "between pipelined answers": Moment((_GET * 5 + "GET {slow}\r\n\r\n" + _GET, "")),
+}
+
+
+@dataclass
+class Drill:
+    """The clusters under test, and what hosts and clients saw."""
+
+    clusters: Federation
+    owners: dict[str, str]
+    rng: random.Random
+    over: Callable[[Drill], bool]
+    """Whether the clients have done enough."""
+    begun: float = 0.0
+    requests: int = 0
+    answers: int = 0
+    resets: Counter[str] = field(default_factory=Counter)
+    writes: Counter[str] = field(default_factory=Counter)
+    """How often the write of each target was done."""
+    lost: list[str] = field(default_factory=list)
+    misnamed: list[str] = field(default_factory=list)
+    inexact: list[str] = field(default_factory=list)
+
+    def serve(self, connection: Connection, request: Request) -> None:
+        """Answer as a host: with the target, whose first part is the client's address."""
+        target = request.raw_target.decode()
+        if request.one("x-forwarded-for") != target.split("/")[1]:
+            self.misnamed.append(f"{target}: told {request.one('x-forwarded-for')}")
+        connection.read_body(request)
+        if request.method == "POST":
+            self.writes[target] += 1
+        if target.endswith("/slow"):
+            time.sleep(0.03)
+        if not target.endswith("/stream"):
+            connection.reply(target.encode())
+            return
+        connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+        for _ in range(10):
+            connection.send(b"1000\r\n", bytes(0x1000), b"\r\n")
+            time.sleep(0.002)
+        connection.send(b"0\r\n\r\n")
+
+    # ---- clients ----
+
+    def target(self, client: str, app: str, kind: str) -> str:
+        """A new target of a client, with version and Host."""
+        self.requests += 1
+        return f"/{client}/{self.requests}/{kind} HTTP/1.1\r\nHost: {self.clusters.hostname(app)}"
+
+    async def connect(self, client: str, cluster: str = "") -> socket.socket:
+        """A connection from an address to the gateway of this or any cluster."""
+        gateways = self.clusters.gateways
+        at = gateways[cluster or self.rng.choice(list(gateways))].public
+        sock = socket.socket()
+        sock.setblocking(False)
+        sock.bind((client, 0))
+        await asyncio.get_running_loop().sock_connect(sock, at)
+        return sock
+
+    async def reset(self, client: str) -> None:
+        """Reset one connection after the other, each at another moment."""
+        while not self.over(self):
+            name = self.rng.choice(list(MOMENTS))
+            app = self.rng.choice(list(self.owners))
+            kinds = {kind: self.target(client, app, kind) for kind in ("plain", "slow", "stream")}
+            sock = await self.connect(client)
+            try:
+                await _say(sock, [part.format(**kinds).encode() for part in MOMENTS[name].parts])
+            except (OSError, EOFError) as error:
+                self.lost.append(f"{name}: {error!r}")
+            await asyncio.sleep(MOMENTS[name].pause)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            sock.close()
+            self.resets[name] += 1
+
+    async def work(self, client: str) -> None:
+        """Read and write, on connections that are kept for some requests and on new ones."""
+        used: Counter[str] = Counter()
+        while not self.over(self):
+            with await self.connect(client) as sock:
+                for method in self.rng.choice(("GET", "POST", "GET POST POST GET")).split():
+                    app = self.rng.choice(list(self.owners))
+                    used[app] += 1
+                    if not await self.ask(sock, method, client, app, LIMIT - used[app]):
+                        break
+
+    async def ask(
+        self, sock: socket.socket, method: str, client: str, app: str, remaining: int
+    ) -> bool:
+        """Ask and look at the answer; False when there is none."""
+        target = self.target(client, app, "plain")
+        path = target.split()[0]
+        try:
+            answer = await _answer(sock, f"{method} {target}\r\nContent-Length: 0\r\n\r\n", path)
+        except (OSError, EOFError) as error:
+            self.lost.append(f"{method} {path}: {error!r}")
+            return False
+        self.answers += 1
+        if method == "POST" and self.writes[path] != 1:
+            self.lost.append(f"{method} {path}: done {self.writes[path]} times")
+        if f"\r\nX-RateLimit-Remaining: {remaining}\r\n" not in answer:
+            self.inexact.append(f"{method} {path}: {remaining} are left, and not {answer!r}")
+        return True
+
+    # ---- afterwards ----
+
+    async def look_at_windows(self, clients: Sequence[str]) -> None:
+        """See that each client was charged for its own requests, by what the owner has logged."""
+        charged: Counter[tuple[str, str]] = Counter()
+        for one in self.clusters.gateways:
+            for line in (self.clusters.folder / f"{one}.log").read_text().splitlines():
+                entry = json.loads(line)
+                if entry["client"] != entry["target"].split("/")[1]:
+                    self.misnamed.append(f"{one} has logged {line}")
+                if self.owners.get(entry["app_id"]) == one:
+                    charged[entry["client"], entry["app_id"]] += 1
+        for client in clients:
+            for app, owner in self.owners.items():
+                with await self.connect(client, owner) as sock:
+                    remaining = LIMIT - charged[client, app] - 1
+                    await self.ask(sock, "GET", client, app, remaining)
+
+    def idle(self) -> bool:
+        """Whether no gateway has a request under way."""
+        gateways = self.clusters.gateways.values()
+        return not any(metrics(gateway)["smartgw_in_flight"] for gateway in gateways)
+
+    def errors(self) -> list[str]:
+        """What the gateways have logged of errors of their own."""
+        logs = [gateway.log() for gateway in self.clusters.gateways.values()]
+        return [line for log in logs for line in log.splitlines() if " ERROR " in line]
+
+
+async def _say(sock: socket.socket, parts: Sequence[bytes]) -> None:
+    loop = asyncio.get_running_loop()
+    for part in parts[:-1]:
+        await loop.sock_sendall(sock, part)
+        async with asyncio.timeout(PATIENCE):
+            if not await loop.sock_recv(sock, 1 << 12):
+                raise EOFError("closed without an answer")
+    await loop.sock_sendall(sock, parts[-1])
+
+
+async def _answer(sock: socket.socket, request: str, body: str) -> str:
+    """Send a request and return its answer, whose body is to be this one."""
+    loop = asyncio.get_running_loop()
+    await loop.sock_sendall(sock, request.encode())
+    answer = ""
+    async with asyncio.timeout(PATIENCE):
+        while not answer.endswith(f"\r\n\r\n{body}"):
+            data = await loop.sock_recv(sock, 1 << 16)
+            answer += data.decode()
+            if not data or not answer.startswith("HTTP/1.1 200 "[: len(answer)]):
+                raise EOFError(answer)
+    return answer
+
+
+async def _load(drill: Drill) -> None:
+    resetting = [f"127.77.0.{n + 1}" for n in range(RESETTING)]
+    working = [f"127.77.1.{n + 1}" for n in range(WORKING)]
+    drill.begun = time.monotonic()
+    await asyncio.gather(*map(drill.reset, resetting), *map(drill.work, working))
+    await asyncio.to_thread(wait_until, drill.idle, what="the end of all requests")
+    await asyncio.sleep(0.5)  # the log is written five times as often
+    await drill.look_at_windows([*resetting, *working])
+
+
+def run(folder: Path, over: Callable[[Drill], bool], seed: int = 1) -> Drill:
+    """Have all clients at two clusters until it is over."""
+    ids = ("c1", "c2")
+    with Valkey() as store:
+        # A busy machine must not make a check late: what is late one process counts alone.
+        counters = {"c1": {"servers": [store.url], "budget": 1}, "c2": {}}
+        settings = {
+            "rates": {"requests": LIMIT, "window": 3600},
+            **{n: {"log": {"access": f"{folder}/{n}.log"}, "store": counters[n]} for n in ids},
+        }
+        with Federation(folder, ids, settings=settings) as clusters:
+            owners = {clusters.app(one): one for one in ids}
+            drill = Drill(clusters, owners, random.Random(seed), over)
+            for app, owner in owners.items():
+                clusters.host(owner, app, each(drill.serve))
+            asyncio.run(_load(drill))
+            drill.lost += drill.errors()
+            return drill
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser("resets", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--seconds", type=float, default=30.0)
+    parser.add_argument("--seed", type=int, default=1)
+    args = parser.parse_args(argv)
+    with tempfile.TemporaryDirectory() as folder:
+        drill = run(Path(folder), lambda it: time.monotonic() > it.begun + args.seconds, args.seed)
+    faults = {"lost": drill.lost, "misnamed": drill.misnamed, "inexact": drill.inexact}
+    for name, lines in faults.items():
+        for line in lines[:10]:
+            print(f"{name}: {line[:2000]}")
+    print(", ".join(f"{count} {name}" for name, count in sorted(drill.resets.items())))
+    print(
+        f"{drill.resets.total()} resets beside {drill.answers} answers: {len(drill.lost)} lost, "
+        f"{len(drill.misnamed)} under another address, {len(drill.inexact)} windows not exact"
+    )
+    return 1 if any(faults.values()) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

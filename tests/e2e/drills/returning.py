@@ -1,0 +1,270 @@
+"""A thousand hosts lose the bus at once: does everybody come back, and does the gateway notice?
+
+`python -m tests.e2e.drills.returning [--hosts 1000] [--outages 0 10] [--short]`. The hosts are the
+SDK's, each with its own connection to the bus, in a few processes. Prints how fast they came back;
+exit code 1 when one did not, a host lost its place, or a request failed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import uvloop
+
+from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.protocol.challenge import ChallengeResponder
+from tests.bench.signer import Signer
+from tests.e2e.drills.machine import alone, many_files, metrics
+from tests.e2e.drills.paced import prefer
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.servers import die_with, free_port
+
+HEARTBEAT = 5.0
+TERM = 3 * HEARTBEAT
+BACK_SECONDS = 60.0
+"""Far more than it takes; the figure tells how long it took."""
+CLIENTS = 4
+HEALTHY = 'smartgw_hosts{state="healthy"}'
+
+
+class Part:
+    """A process of the drill: the apps of all hosts, or the agents of some."""
+
+    def __init__(self, cluster: Cluster, ids: Sequence[str], port: int, *, agents: bool) -> None:
+        plan = {
+            "cluster": cluster.cluster_id,
+            "bus": cluster.nats.url,
+            "address": f"http://127.0.0.1:{port}",
+            "ids": ids,
+            "agents": agents,
+        }
+        parent = os.getpid()
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "tests.e2e.drills.returning", "--part", json.dumps(plan)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            preexec_fn=lambda: die_with(parent),
+        )
+
+    def returned(self) -> tuple[int, list[float]]:
+        """How many agents are connected now, and when others came back since the last call."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write("\n")
+        self._process.stdin.flush()
+        connected, times = json.loads(self._process.stdout.readline())
+        return connected, times
+
+    def stop(self) -> None:
+        """End it."""
+        self._process.kill()
+        self._process.communicate()
+
+
+class Clients:
+    """Ask for the apps of random hosts, each time on a new connection, and look at the hosts.
+
+    Attributes:
+        answers: how many there were of each status.
+        lost: by host, why it was not routed when somebody looked.
+    """
+
+    def __init__(self, gateway: Gateway, apps: Sequence[str]) -> None:
+        self.answers: Counter[str] = Counter()
+        self.lost: dict[str, str] = {}
+        self._gateway, self._apps = gateway, apps
+        self._over = threading.Event()
+        self._threads = [threading.Thread(target=self._ask, daemon=True) for _ in range(CLIENTS)]
+        self._threads.append(threading.Thread(target=self._look, daemon=True))
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        """End them; each request has its answer."""
+        self._over.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _ask(self) -> None:
+        while not self._over.wait(0.02):
+            try:
+                answer = self._gateway.ask(f"{random.choice(self._apps)}.{BASE_DOMAIN}")
+                self.answers[str(answer.status)] += 1
+            except Exception as error:
+                self.answers[type(error).__name__] += 1
+
+    def _look(self) -> None:
+        while not self._over.wait(0.5):
+            if metrics(self._gateway)[HEALTHY] < len(self._apps):
+                for host_id, host in self._gateway.hosts().items():
+                    if host["state"] != "healthy":
+                        self.lost[host_id] = f"{host['reason']} {host['detail']}"
+
+
+def sit_out(cluster: Cluster, crowd: Sequence[Part], hosts: int, outage: float) -> str:
+    """Restart the bus; return how its clients came back. Raises TimeoutError: not all have."""
+    cluster.nats.kill()
+    time.sleep(outage)
+    cluster.nats.start()
+    began, times = time.time(), list[float]()
+    connected = 0
+
+    def all_are_back() -> bool:
+        nonlocal connected
+        connected = 0
+        for agents in crowd:
+            now, later = agents.returned()
+            connected += now
+            times.extend(later)
+        return connected == hosts and len(times) >= hosts
+
+    wait_until(all_are_back, BACK_SECONDS, lambda: f"all are back: {connected} of {hosts}")
+    tenths = Counter(int(10 * (at - began)) for at in times)
+    return (
+        f"{outage:g} s without the bus: {hosts} back within {max(times) - began:.1f} s, "
+        f"at most {max(tenths.values())} in 0.1 s"
+    )
+
+
+def drill(args: argparse.Namespace) -> bool:
+    """Print what happened; return whether it was good."""
+    cluster = Cluster(enrolled=args.hosts)
+    parts: list[Part] = []
+    clients = None
+    try:
+        with alone(cluster, {"discovery": {"heartbeat": HEARTBEAT, "missed": 3}}) as gateway:
+            ids = [cluster.new_host_id() for _ in range(args.hosts)]
+            port, some = free_port(), args.processes
+            parts.append(Part(cluster, ids, port, agents=False))
+            crowd = [Part(cluster, ids[n::some], port, agents=True) for n in range(some)]
+            parts += crowd
+            wait_until(
+                lambda: metrics(gateway)[HEALTHY] == args.hosts,
+                120,
+                lambda: f"{args.hosts} hosts: {metrics(gateway)[HEALTHY]:g} are healthy",
+            )
+            for agents in crowd:
+                agents.returned()
+            clients = Clients(gateway, ids)
+            for outage in args.outages:
+                print(sit_out(cluster, crowd, args.hosts, outage), flush=True)
+                time.sleep(1.2 * TERM)  # whoever was not heard again has lost its place by now
+            clients.stop()
+        for why, count in Counter(clients.lost.values()).items():
+            print(f"{count} hosts: {why}")
+        failed = {key: count for key, count in clients.answers.items() if key != "200"}
+        print(
+            f"{len(clients.lost)} of {args.hosts} hosts lost their place, "
+            f"{sum(failed.values())} of {clients.answers.total()} requests failed {failed or ''}"
+        )
+        return not clients.lost and not failed
+    finally:
+        if clients is not None:
+            clients.stop()
+        for part in parts:
+            part.stop()
+        cluster.stop()
+
+
+# ---- the processes ----
+
+
+class _App(Signer):
+    """Answers challenges for all hosts, and every other request with 200."""
+
+    def _answer(self, status: int, body: bytes) -> None:
+        super()._answer(200 if status == 404 else status, body)
+
+
+class _Returns(logging.Handler):
+    """Notes when each connection to the bus was there again, as the SDK's log tells it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.times: list[float] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if "connected again" in record.getMessage():
+            self.times.append(record.created)
+
+
+async def _be_apps(plan: dict[str, Any]) -> None:
+    """Serve, and prove each host: as quickly as if each had a machine of its own."""
+    prefer()
+    responders = {
+        f"{plan['cluster']} {host_id}": ChallengeResponder(
+            identity_of(host_id), host_id, plan["cluster"], {plan["address"]}.copy
+        )
+        for host_id in plan["ids"]
+    }
+    port = int(plan["address"].rpartition(":")[2])
+    loop = asyncio.get_running_loop()
+    await loop.create_server(lambda: _App(responders), "127.0.0.1", port, backlog=4096)
+    await asyncio.Event().wait()
+
+
+async def _be_agents(plan: dict[str, Any]) -> None:
+    returns = _Returns()
+    logging.getLogger("smartgw_hosts").addHandler(returns)
+    logging.getLogger("smartgw_hosts").setLevel(logging.INFO)
+    async with contextlib.AsyncExitStack() as stack:
+        agents = [
+            await stack.enter_async_context(
+                HostAgent(
+                    cluster=plan["cluster"],
+                    host_id=host_id,
+                    identity=identity_of(host_id),
+                    address=plan["address"],
+                    apps=[host_id],
+                    bus_servers=[plan["bus"]],
+                )
+            )
+            for host_id in plan["ids"]
+        ]
+        while await asyncio.to_thread(sys.stdin.readline):
+            times, returns.times = returns.times, []
+            connected = sum(agent.bus_connected for agent in agents)
+            print(json.dumps([connected, times]), flush=True)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill and print its figure."""
+    parser = argparse.ArgumentParser("returning", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--hosts", type=int, default=1_000)
+    parser.add_argument("--processes", type=int, default=4, help="that the hosts are in")
+    parser.add_argument(
+        "--outages", type=float, nargs="+", default=[0.0, 10.0], help="seconds, one after another"
+    )
+    parser.add_argument("--short", action="store_true", help="200 hosts, one restart")
+    parser.add_argument("--part", help=argparse.SUPPRESS)
+    args = parser.parse_args(argv)
+    if args.part:
+        plan = json.loads(args.part)
+        uvloop.run(_be_agents(plan) if plan["agents"] else _be_apps(plan))
+        return 0
+    if args.short:
+        args.hosts, args.outages = 200, [0.0]
+    many_files()
+    try:
+        return 0 if drill(args) else 1
+    except TimeoutError as error:
+        print(f"FAILED: {error}")
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,168 @@
+"""Rollouts while their leader is killed or the state is away, and beside many plain writes.
+
+`python -m tests.e2e.drills.rollout_outages [TIMES]`. A reader of the bucket notes what each step
+tells each gateway. Ends with how many rollouts ended as their events say.
+"""
+
+import asyncio
+import random
+import sys
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import nats
+
+from smartgw.rollouts.core.pieces import HEAD, piece_key
+from smartgw.rollouts.rollout import rollout_in
+from smartgw.state.desired import Desired
+from smartgw.state.records import decode
+from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
+from tests.support.rollout_gateways import (
+    Rolling,
+    acquainted,
+    call,
+    marked,
+    name_of,
+    reason,
+    register,
+    served,
+)
+from tests.support.servers import Nats
+
+WAVES = {"waves": [{"gateways": 1, "callers": 50}, {"gateways": 2}]}
+Outage = Callable[[Sequence[Gateway], Rolling, str], float]
+
+
+def kill_leader(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> float:
+    """Return the seconds until another one led."""
+    (victim,) = (gateway for gateway in gateways if name_of(gateway) == leader)
+    rollout.gateway = next(gateway for gateway in gateways if gateway is not victim)
+    victim.kill()
+    begun = time.monotonic()
+
+    def is_led() -> bool:
+        shown = rollout.shown()
+        return shown["leader"] not in (leader, None) or shown["state"] in (
+            "complete",
+            "rolled_back",
+        )
+
+    wait_until(is_led, 60)
+    seconds = time.monotonic() - begun
+    victim.start()
+    return seconds
+
+
+def kill_state(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> float:
+    """Return the seconds from its return until all gateways write again."""
+    cluster = gateways[0].cluster
+    cluster.nats.kill()
+    time.sleep(random.uniform(0.5, 2))
+    assert rollout.act("abort") == "state_unavailable"
+    cluster.nats.start()
+    cluster.bus = Publisher(cluster.nats.port)
+    begun = time.monotonic()
+    acquainted(gateways)
+    return time.monotonic() - begun
+
+
+async def keep_history(url: str) -> None:
+    """Have the bucket keep all versions of a rollout's head."""
+    async with await nats.connect(url) as client:
+        config = (await client.jetstream().stream_info("KV_smartgw")).config
+        await client.jetstream().update_stream(config, max_msgs_per_subject=64)
+
+
+async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int:
+    """Return how often a stored step has told a gateway another thing than before, or went back."""
+    key, found = piece_key(rollout_id, HEAD), 0
+    told: dict[int, list[int]] = {}
+    async with await nats.connect(url) as client:
+        for entry in await (await client.jetstream().key_value("smartgw")).history(key):
+            state, _ = Desired().after({key: decode(key, entry.value or b"")})
+            rollout = rollout_in(state, rollout_id)
+            assert rollout is not None
+            step, shares = rollout.progress.step, [*map(rollout.progress.share, names)]
+            found += told.setdefault(step, shares) != shares or step < max(told)
+    assert sorted(told) == [0, 1, 2, 3], told
+    return found
+
+
+def disturbed(
+    gateways: Sequence[Gateway], app: str, outage: Outage, number: int
+) -> tuple[bool, float]:
+    """Have an outage follow one act. Return whether the end is right, and the outage's figure."""
+    acquainted(gateways)
+    register(gateways[0], app)
+    rollout = Rolling(gateways[0], WAVES, rules={app: marked("new")})
+    last, mark = (
+        (("promote", "complete"), "new") if number % 2 else (("abort", "rolled_back"), "old")
+    )
+    rollout.reach("paused", "start")
+    seconds = 0.0
+    for place, (act, state) in enumerate((("promote", "paused"), last)):
+        wait_until(lambda: rollout.shown()["leader"])
+        leader = rollout.shown()["leader"]
+        assert rollout.act(act) is None
+        if place == number // 2 % 2:
+            time.sleep(random.uniform(0, 0.4))
+            seconds = outage(gateways, rollout, leader)
+        rollout.reach(state)
+    wait_until(lambda: served(gateways, app) == [{mark}] * len(gateways))
+    stored = call(rollout.gateway, "GET", f"apps/{app}/rules")
+    url, names = gateways[0].cluster.nats.url, [*map(name_of, gateways)]
+    twice = asyncio.run(contradictions(url, rollout.id, names))
+    return f"'{mark}'" in str(stored) and not twice, seconds
+
+
+def beside(gateways: Sequence[Gateway]) -> bool:
+    """Return whether two rollouts complete while plain writes go on, 1,000 at least."""
+    by_itself = {**WAVES, "promote_after": 0}
+
+    def roll(number: int) -> float:
+        begun = time.monotonic()
+        rollout = Rolling(gateways[number], by_itself, apps={f"rolled-{number}": {"limit": 9}})
+        rollout.reach("complete", "start")
+        return time.monotonic() - begun
+
+    times: list[float] = []
+    refused = 0
+    with ThreadPoolExecutor() as pool:
+        rolls = [pool.submit(roll, number) for number in range(2)]
+        while len(times) < 1000 or not all(one.done() for one in rolls):
+            begun, number = time.monotonic(), len(times)
+            answer = call(
+                gateways[number % 3], "PUT", f"apps/plain-{number % 50}", {"limit": number + 1}
+            )
+            refused += reason(answer) is not None
+            times.append(time.monotonic() - begun)
+    print(
+        f"two rollouts took {max(one.result() for one in rolls):.1f} s beside {len(times):,} plain "
+        f"writes: {refused} refused, the slowest {max(times) * 1000:.0f} ms",
+        flush=True,
+    )
+    return not refused
+
+
+def main(times: int = 20) -> int:
+    """Return 1 if a rollout ended wrongly, or was without a leader for 10 s."""
+    with Nats(jetstream=True) as server:
+        cluster = Cluster(nats=server)
+        try:
+            gateways = cluster.start(*(Gateway(cluster) for _ in range(3)))
+            app = cluster.host().app
+            acquainted(gateways)
+            asyncio.run(keep_history(server.url))
+            together = beside(gateways)
+            killed = [disturbed(gateways, app, kill_leader, number) for number in range(times)]
+            away = [disturbed(gateways, app, kill_state, number) for number in range(times)]
+        finally:
+            cluster.stop()
+    right, longest = sum(good for good, _ in killed + away), max(took for _, took in killed)
+    print(f"{right} of {2 * times} rollouts ended rightly; another led within {longest:.1f} s")
+    return int(right < 2 * times or longest > 10 or not together)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))

@@ -1,0 +1,251 @@
+"""Do Knot, BIND, NSD and PowerDNS follow three gateways, and answer as they do from files?
+
+`python -m tests.e2e.drills.secondaries [--zones 500] [--changes 1000] [--signed]`. Each change sets
+or deletes 1 to 1,000 records, at any gateway. With `--signed`, BIND's validators judge all zones
+and the answers of all five servers.
+"""
+
+import argparse
+import random
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import dns.dnssec
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.rdatatype
+import dns.rrset
+
+from smartgw_dns.zones import master
+from smartgw_dns.zones.catalog import A, Catalog, Served
+from smartgw_dns.zones.names import ASTERISK
+from smartgw_dns.zones.zone import DNAME, NS, Fit, Match, Zone
+from tests.support.cases.dns import records
+from tests.support.dns import oracle as dns_oracle
+from tests.support.dns.oracle import Generated
+from tests.support.dns.secondaries import Primaries, ask, primaries, serial_at
+from tests.support.dns.servers import running
+from tests.support.dns.validators import Validator, ask_raw, delv, zone_faults
+from tests.support.dns.zones import wire
+from tests.support.gateway import wait_until
+from tests.support.servers import PATIENCE
+
+WITHIN, WRITERS, BY_DELV = 5.0, 4, 200
+_PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill; 0 if all was in time and right."""
+    parser = argparse.ArgumentParser("secondaries")
+    parser.add_argument("--zones", type=int, default=500)
+    parser.add_argument("--changes", type=int, default=1_000)
+    parser.add_argument("--signed", action="store_true")
+    args = parser.parse_args(argv)
+    zones = [dns_oracle.generate(1, number) for number in range(args.zones)]
+    with primaries(3, {zone.origin: zone.text for zone in zones}) as rig:
+        anchors = {
+            zone.origin: rig.call("PUT", f"{zone.origin}/dnssec")["keys"][0]["ds"]
+            for zone in zones
+            if args.signed
+        }
+        for origin in anchors:
+            rig.settled(origin, within=PATIENCE + len(zones))
+        in_time = _change(rig, zones, args.changes)
+        right = _validate(rig, zones, anchors) if args.signed else _compare(rig, zones)
+    return 0 if in_time and right else 1
+
+
+def _change(rig: Primaries, zones: Sequence[Generated], count: int) -> bool:
+    # Knot and NSD refuse names below a DNAME.
+    origins = [one.origin for one in zones if f"\n{one.origin} 300 IN DNAME" not in one.text][:40]
+    took: dict[str, list[float]] = {one.name: [] for one in rig.followers}
+
+    def write(writer: int) -> None:
+        chance = random.Random(writer)
+        for number in range(writer, count, WRITERS):
+            origin = chance.choice(origins[writer::WRITERS])
+            # Pairs of records, so that 1,000 fit into one request.
+            pairs = chance.sample(range(500), int(1_000 ** chance.random()) // 2)
+            rdatas = {f"n{n}": chance.choice(([f"a{number}", f"b{number}"], None)) for n in pairs}
+            changes = [
+                {"name": f"{label}.{origin}", "type": "TXT", "ttl": 60, "rdata": rdata}
+                for label, rdata in {**rdatas, "new": [str(number)]}.items()
+            ]
+            serial = rig.call("PATCH", origin, {"changes": changes}, number % 3)["serial"]
+            arrive(origin, serial)
+
+    def arrive(origin: str, serial: int) -> None:
+        began, left = time.monotonic(), [*rig.followers]
+
+        def everywhere() -> bool:
+            for one in [one for one in left if serial_at(one.port, origin) == serial]:
+                took[one.name].append(time.monotonic() - began)
+                left.remove(one)
+            time.sleep(0.1 if left else 0)
+            return not left
+
+        wait_until(everywhere, what=lambda: f"{origin} {serial} {left[0].log()[-2000:]}")
+
+    def by_powerdns() -> int:
+        return rig.followers[-1].log().count("starting AXFR")
+
+    whole, partial = rig.transfers("axfr") - by_powerdns(), rig.transfers("ixfr")
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(write, range(WRITERS)))
+    whole, partial = rig.transfers("axfr") - by_powerdns() - whole, rig.transfers("ixfr") - partial
+    for name, times in took.items():
+        soon = sum(seconds <= WITHIN for seconds in times)
+        print(f"{name}: {soon} of {count} changes within {WITHIN:g} s, the last {max(times):.1f} s")
+    print(f"{whole} of {whole + partial} transfers were whole, besides PowerDNS's", flush=True)
+    return max(map(max, took.values())) <= WITHIN and 100 * whole <= whole + partial
+
+
+def _compare(rig: Primaries, zones: Sequence[Generated]) -> bool:
+    files = {zone.origin: rig.call("GET", f"{zone.origin}/file").decode() for zone in zones}
+    questions = [question for zone in zones for question in zone.questions]
+    for gateway in rig.gateways:
+        gateway.kill()
+    differing = dict.fromkeys((one.name for one in rig.followers), 0)
+    packets = [dns.message.make_query(*question, flags=0).to_wire() for question in questions]
+    with running(files) as loaded:
+        for one in rig.followers:
+            for question, packet in zip(questions, packets, strict=True):
+                if _same_bytes(packet, one.port, loaded[one.name].port):
+                    continue
+                copy, file = (dns_oracle.ask(s.port, *question) for s in (one, loaded[one.name]))
+                if copy != file and not (one.name == "pdns" and _is_hidden_ds(zones, *question)):
+                    differing[one.name] += 1
+                    print(one.name, question, *dns_oracle.differences([file], copy))
+    print(f"without gateways, of {len(questions)} answers differ from those by files: {differing}")
+    return not any(differing.values())
+
+
+def _is_hidden_ds(zones: Sequence[Generated], name: str, rdtype: str) -> bool:
+    """Whether it asks for a DS below a delegation, which PowerDNS answers wrongly in two ways."""
+    key = wire(name).lower()
+    zone = master.read(next(one.text for one in zones if key.endswith(wire(one.origin))))
+    return rdtype == "DS" and zone.place(key).fit is Fit.CUT and zone.place(key).key != key
+
+
+def _same_bytes(packet: bytes, *ports: int) -> bool:
+    """Whether servers give the same complete response. That saves parsing most of them."""
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PATIENCE)
+        for port in ports:
+            sock.sendto(packet, ("127.0.0.1", port))
+        first, *others = {sock.recv(512) for _ in ports}
+    return not others and not int.from_bytes(first[2:4]) & dns.flags.TC
+
+
+def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, str]) -> bool:
+    ours, faults = rig.ports[0], Counter[str]()
+    final: list[tuple[str, str, str]] = []
+    odd: set[tuple[str, str]] = set()
+    starred: set[tuple[str, str]] = set()
+    catalog = Catalog.of(master.read(zone.text) for zone in zones)
+    nested = {one.origin for one in catalog if _has_hidden_cut(one)}
+    asked = 0
+
+    def judge(kind: str, good: bool, *about: object) -> None:
+        faults[kind] += not good
+        if not good:
+            print(kind, *about)
+
+    for zone in zones:
+        found = zone_faults(zone.origin, rig.call("GET", f"{zone.origin}/file?signed=1").decode())
+        judge("dnssec-verify", not found, found)
+        keys = ask(ours, zone.origin, "DNSKEY").answer[0]
+        for name, rdtype in (*zone.questions, (zone.questions[0][0], "CAA")):
+            asked += 1
+            answer = ask(ours, name, rdtype, dnssec=True)
+            judge("too large", len(ask_raw(ours, name, rdtype, 512)) <= 512)
+            steps = catalog.lookup_wire(wire(name), dns.rdatatype.from_text(rdtype)).steps
+            if any(_is_odd(step.place) for step in steps):
+                odd.add((name, rdtype))
+            if _is_starred(steps):
+                starred.add((name, rdtype))
+            at_parent = rdtype == "DS" and steps[-1].name.lower() == steps[-1].zone.origin
+            if _is_final(answer) and not at_parent:
+                final.append((zone.origin, name, rdtype))
+                continue
+            # A resolver cannot follow it, so the other servers say which proofs it needs.
+            for section in (answer.answer, answer.authority):
+                for rrsig in (rrset for rrset in section if rrset.covers):
+                    signed = answer.find_rrset(section, rrsig.name, rrsig.rdclass, rrsig.covers)
+                    judge("signature", _verifies(signed, rrsig, keys), name, rdtype)
+            theirs = (_proofs(ask(one.port, name, rdtype, dnssec=True)) for one in rig.followers)
+            judge("proofs", _proofs(answer) in theirs, name, rdtype)
+    for origin, name, rdtype in random.Random(1).sample(final, min(BY_DELV, len(zones))):
+        judge("delv", delv(ours, origin, anchors[origin], name, rdtype), name, rdtype)
+    print(f"{asked} questions; faults before named: {dict(faults)}", flush=True)
+    for server, port in (("smartgw", ours), *((one.name, one.port) for one in rig.followers)):
+        with Validator(port, anchors) as resolver:
+            for origin, name, rdtype in final:
+                if server == "pdns" and (wire(origin) in nested or _loops(catalog, name, rdtype)):
+                    continue
+                if server == "knot" and (name, rdtype) in starred:
+                    continue
+                if port == ours or (name, rdtype) not in odd:
+                    judge(server, resolver.validates(name, rdtype), name, rdtype)
+        print(f"{server}: {faults[server]} answers that named did not validate", flush=True)
+    print(f"{len(nested)} zones with NS below a delegation were not asked of PowerDNS")
+    print(f"{len(starred)} names with a * that another wildcard answers were not asked of Knot")
+    print(f"{len(odd)} questions at odd wildcards were not asked of the secondaries")
+    print(f"{asked} questions, {len(final)} through named for each server; faults: {dict(faults)}")
+    return not faults.total()
+
+
+def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.RRset) -> bool:
+    """RFC 4035 5.3.2. By itself, dnspython refuses a name `*.a.z` that the wildcard `*.z` made."""
+    owner, labels = signed.name, rrsig[0].labels + 1
+    if labels < len(owner):
+        owner = dns.name.Name((b"*", *owner.labels[-labels:]))
+    try:
+        dns.dnssec.validate((owner, signed), (owner, rrsig), {keys.name: keys})
+    except dns.exception.ValidationFailure:
+        return False
+    return True
+
+
+def _has_hidden_cut(zone: Zone) -> bool:
+    """Whether it has NS below a delegation, for which PowerDNS makes up an unsigned NSEC."""
+    return any(entry.get(NS) and zone.place(key).key != key for key, entry in zone.entries.items())
+
+
+def _is_odd(place: Match) -> bool:
+    """Whether it is an empty wildcard or one with a DNAME, which Knot and BIND prove wrongly."""
+    return place.key.startswith(ASTERISK) and bool(not place.entry.rrsets or place.entry.get(DNAME))
+
+
+def _is_starred(steps: Sequence[Served]) -> bool:
+    """Whether the wildcard `*.z` answers for the very name `*.a.z`. Knot 3.2 omits that proof."""
+    return any(one.place.fit is Fit.WILDCARD and one.name.startswith(ASTERISK) for one in steps)
+
+
+def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:
+    """Whether it asks for a wildcard's CNAME in a loop. PowerDNS follows that, to a SERVFAIL."""
+    found = catalog.lookup_wire(wire(name), A)
+    if rdtype != "CNAME" or found.steps[0].place.fit is not Fit.WILDCARD or not found.answer:
+        return False
+    return found.answer[-1].rrset.rdatas[0].lower() in {step.name.lower() for step in found.steps}
+
+
+def _is_final(answer: dns.message.Message) -> bool:
+    """Whether an answer ends in its zone: it is no referral, loop or alias to elsewhere."""
+    return any(rrset.rdtype == dns.rdatatype.SOA for rrset in answer.authority) or (
+        bool(answer.answer) and answer.question[0].rdtype == answer.answer[-1].covers
+    )
+
+
+def _proofs(answer: dns.message.Message) -> object:
+    return records(one for one in answer.authority if (one.covers or one.rdtype) in _PROOFS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,182 @@
+"""A gateway with 100,000 certificates in the shared state, of which nobody asks for most.
+
+`python -m tests.e2e.drills.sleeping [--certificates 100000] [--apps 1000]`. A gateway starts before
+they are there, and after; the first names are those of apps. Exit code 1 when it works 1.1x as long
+until it is ready, when a certificate takes more than 3 KiB of memory, or when the first handshake
+with one takes 5 ms more of work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from smartgw.certificates.records import CertificateRecord, certificate_key
+from smartgw.state import jetstream
+from smartgw.state.records import register
+from smartgw.state.vault import Vault
+from smartgw_certs.identifier import identifier
+from smartgw_hosts import keyfile
+from tests.e2e.drills.machine import alone, cpu, many_files
+from tests.e2e.drills.registered import fill
+from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
+from tests.support.jetstream_api import ask
+from tests.support.servers import Nats, free_port
+from tests.support.state_stores import BUCKET
+from tests.support.tls import TlsDownstream, authority, trusting, write_certificate
+
+MOST_RATIO, MOST_KIB, MOST_MS = 1.1, 3.0, 5.0
+STARTS, ASKED = 3, 200
+SETTLED = 5.0
+CERTIFICATES = f"{BUCKET}-certs"
+_CHUNK = 2_000
+
+
+def name_of(number: int) -> str:
+    """The hostname of an app, and of its certificate."""
+    return f"www.customer-{number}.test"
+
+
+def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
+    """Certificates as gateways keep them. Those that nobody asks for share one chain and key."""
+    now = int(time.time())
+    for number in range(count):
+        name = name_of(number)
+        if number <= ASKED:
+            chain, key = authority().sign([name], now)
+            # As long as with the certificate of whoever signed it.
+            chain += 2 * authority().root
+        record = CertificateRecord(
+            (name,),
+            chain.decode(),
+            vault.seal(certificate_key(name), key),
+            identifier(chain),
+            now - 3_600,
+            now + 90 * 86_400,
+            "local",
+        )
+        yield certificate_key(name), record.encode()
+
+
+def fill_certificates(cluster: Cluster, count: int, vault: Vault) -> int:
+    """Write them to their bucket; returns the size of one."""
+    size = 0
+    ask(cluster.nats, *jetstream.create_question(CERTIFICATES, 1, 1))
+
+    def there() -> int:
+        found = ask(cluster.nats, jetstream.bucket_question(CERTIFICATES))
+        return int(found["state"]["messages"])
+
+    for number, (key, value) in enumerate(records(count, vault), 1):
+        cluster.bus.publish(jetstream.subject(CERTIFICATES, key), value)
+        size = len(value)
+        if number % _CHUNK == 0 or number == count:
+            wait_until(lambda number=number: there() >= number)  # type: ignore[misc]
+    return size
+
+
+def looked_at(gateway: Gateway, apps: int) -> None:
+    """Wait until the gateway has nothing to do with certificates any more."""
+
+    def valid() -> int:
+        found = json.loads(gateway.internal("/api/v3/status")[1])["certificates"]
+        return int(found["states"]["valid"])
+
+    wait_until(lambda: valid() >= apps, 900.0, "the certificates of all apps")
+    while True:
+        before = cpu(gateway)
+        time.sleep(SETTLED)
+        if cpu(gateway) - before < SETTLED / 20:
+            return
+
+
+def longer(gateway: Gateway, port: int) -> float:
+    """Milliseconds of work by which the first handshake for a name exceeds the second."""
+    context = trusting("http/1.1")
+
+    def work(numbers: range) -> float:
+        before = cpu(gateway)
+        for number in numbers:
+            with TlsDownstream(("127.0.0.1", port), name_of(number), context=context):
+                pass
+        return (cpu(gateway) - before) * 1_000 / len(numbers)
+
+    work(range(1))
+    names = range(1, ASKED + 1)
+    return work(names) - work(names)
+
+
+def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
+    """Return the figure and whether it is good enough."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    seed, port = seed_file(folder / "vault.seed", "vault"), free_port()
+
+    def start(kind: str, certs: Config, number: int) -> tuple[Gateway, float]:
+        """Start one and return the CPU seconds that it took."""
+        settings = {
+            "listen": {"https": [f"127.0.0.1:{port}"]},
+            "certs": {"files": [write_certificate(folder)], "authorities": ["local"], **certs},
+            "vault": {"key_file": str(seed)},
+            "state": {"bucket": BUCKET, "dir": str(folder / kind)},
+        }
+        began = time.monotonic()
+        with alone(cluster, settings) as gateway:
+            took, work = time.monotonic() - began, cpu(gateway)
+        print(f"{kind}, start {number}: ready after {took:.2f} s, {work:.2f} s of CPU", flush=True)
+        return gateway, work
+
+    try:
+        ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+        fill(cluster, (register(app_id=f"a{n}", hostnames=[name_of(n)]) for n in range(apps)))
+        ready: dict[str, list[float]] = {"without": [], "with": []}
+        for number in range(STARTS + 1):
+            gateway, work = start("without", {"domains": False}, number)
+            ready["without"].append(work)
+            time.sleep(SETTLED)
+            before = gateway.rss()
+            gateway.stop()
+        size = fill_certificates(cluster, count, Vault([keyfile.load(seed)]))
+        print(f"{count} certificates of {size} bytes are in the state", flush=True)
+        for number in range(STARTS + 1):
+            gateway, work = start("with", {}, number)
+            ready["with"].append(work)
+            if number in (0, STARTS):
+                looked_at(gateway, apps)
+            if number < STARTS:
+                gateway.stop()
+        kib = (gateway.rss() - before) / 1_024 / count
+        more = longer(gateway, port)
+        # The first start reads all of it from the bus.
+        late, early = (statistics.median(ready[kind][1:]) for kind in ("with", "without"))
+        figure = (
+            f"{count} certificates: ready after {late / early:.2f}x the work without them, "
+            f"{kib:.2f} KiB each, the first handshake of a name {more:.1f} ms more"
+        )
+        good = late / early <= MOST_RATIO and kib <= MOST_KIB and more <= MOST_MS
+        return figure, good
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill; 0 when it is good enough."""
+    parser = argparse.ArgumentParser("sleeping", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--certificates", type=int, default=100_000)
+    parser.add_argument("--apps", type=int, default=1_000)
+    args = parser.parse_args(argv)
+    many_files()
+    with tempfile.TemporaryDirectory(prefix="smartgw-sleeping-") as folder:
+        figure, good = drill(args.certificates, args.apps, Path(folder))
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

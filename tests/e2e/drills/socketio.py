@@ -1,0 +1,110 @@
+"""Socket.IO with its defaults against two hosts: does each client keep its own?
+
+`python -m tests.e2e.drills.socketio`. Its sessions are in the memory of one process, and each
+begins with several requests. A cookie is tried with clients that keep cookies, as browsers do, an
+address with those that keep none; and for comparison, nothing. Packages come from npm into a
+temporary folder. Exit code 1 when one client too few connected; without Node.js or npm it says so
+and ends with 0.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.paths import DATA_DIR
+from tests.support.servers import Nats, die_with, free_port
+
+SCRIPTS = DATA_DIR / "socketio"
+PACKAGES = ("socket.io@4", "socket.io-client@4")
+CLIENTS = 20
+
+
+def install(folder: Path) -> None:
+    """Put the scripts and what they need into a folder."""
+    for script in SCRIPTS.iterdir():
+        shutil.copy(script, folder)
+    quiet = ("--no-audit", "--no-fund", "--loglevel=error")
+    subprocess.run(["npm", "install", *quiet, *PACKAGES], cwd=folder, check=True)
+
+
+def serve(folder: Path, name: str) -> tuple[subprocess.Popen[str], int]:
+    """Start a server that says this name; return it with its port."""
+    port, parent = free_port(), os.getpid()
+    process = subprocess.Popen(
+        ["node", "server.js"],
+        cwd=folder,
+        env={**os.environ, "PORT": str(port), "NAME": name},
+        stdout=subprocess.PIPE,
+        text=True,
+        preexec_fn=lambda: die_with(parent),
+    )
+    assert process.stdout is not None
+    assert process.stdout.readline() == "listening\n"
+    return process, port
+
+
+def keep(gateway: Gateway, app: str, sticky: object) -> None:
+    """Have the app's callers kept so, and wait until they are."""
+    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", {"sticky": sticky})
+    assert status in (200, 201), body
+    path = f"/api/v3/explain?host={app}.{BROWSER_DOMAIN}"
+    wait_until(lambda: json.loads(gateway.internal(path)[1])["policy"]["sticky"] == sticky)
+
+
+def connected(folder: Path, *what: str) -> list[str | None]:
+    """Who answered each client, None for one that failed."""
+    done = subprocess.run(
+        ["node", "client.js", *what], cwd=folder, check=True, capture_output=True, text=True
+    )
+    found: list[str | None] = json.loads(done.stdout)
+    return found
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the drill; 0 if every client connected wherever callers are kept."""
+    if argv:
+        print(__doc__, file=sys.stderr)
+        return 2
+    if missing := [name for name in ("node", "npm") if shutil.which(name) is None]:
+        print(f"skipped: {' and '.join(missing)} not found")
+        return 0
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smartgw-socketio-")))
+        install(folder)
+        nats = Nats(jetstream=True).start()
+        stack.callback(nats.stop)
+        cluster = Cluster(nats=nats)
+        stack.callback(cluster.stop)
+        gateway = cluster.gateway()
+        app = cluster.new_app("chat")
+        for name in ("one", "two"):
+            server, port = serve(folder, name)
+            stack.callback(server.wait)
+            stack.callback(server.kill)
+            sidecar = Sidecar(cluster, cluster.new_host_id(), [app], port, raw=False).start()
+            stack.callback(sidecar.stop)
+        url = f"http://{app}.{BROWSER_DOMAIN}:{gateway.port}"
+        least = CLIENTS
+        for sticky in (None, "cookie", "address"):
+            keep(gateway, app, sticky)
+            found = connected(folder, url, *(["cookies"] if sticky == "cookie" else []))
+            good = len(found) - found.count(None)
+            hosts = len(set(found) - {None})
+            print(f"sticky {sticky or 'off'}: {good} of {CLIENTS}, at {hosts} hosts", flush=True)
+            if sticky is not None:
+                least = min(least, good)
+    print(f"{least} of {CLIENTS} connected and upgraded")
+    return 0 if least == CLIENTS else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

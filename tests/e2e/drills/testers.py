@@ -1,0 +1,179 @@
+"""Testers of TLS and HTTP/2 that others wrote, against a gateway: what do they find?
+
+`python -m tests.e2e.drills.testers sslyze|testssl|h2spec`. sslyze compares it with Mozilla's
+intermediate profile, testssl.sh looks for weaknesses, and h2spec breaks the rules of HTTP/2 at it
+and at nginx. A finding without a reason, in docs/tls.md or below, is a failure. Without the tester
+the drill says so and ends with 0.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+from tests.bench.proxies import nginx_command
+from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
+from tests.support.paths import REPO
+from tests.support.servers import die_with, free_port
+from tests.support.tls import authority, serving_https
+from tests.support.upstreams import Connection, Request, each
+
+HOSTNAME = f"shop.{BASE_DOMAIN}"
+DOCS = REPO / "docs" / "tls.md"
+HSTS_SECONDS = 63_072_000
+ANSWER_SECONDS = 0.05
+"""h2spec breaks rules on streams whose request has ended and whose answer has not."""
+RFC_9113 = {
+    "http2/5.3.1: Sends PRIORITY frame that depend on itself",
+    "http2/6.9.1: Sends multiple WINDOW_UPDATE frames increasing the flow control window to above "
+    "2^31-1 on a stream",
+}
+"""What h2spec, which follows RFC 7540, takes for a fault. docs/tls.md says why it is none."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A gateway's port for HTTPS, the host behind it, and a folder with `ca.pem`."""
+
+    port: int
+    host: Host
+    folder: Path
+
+
+def slow(connection: Connection, request: Request) -> None:
+    """Answer after a moment."""
+    time.sleep(ANSWER_SECONDS)
+    connection.reply(b"hello")
+
+
+@contextmanager
+def site() -> Iterator[Site]:
+    """A gateway that serves an app by HTTPS."""
+    cluster = Cluster(enrolled=1)
+    try:
+        with tempfile.TemporaryDirectory(prefix="smartgw-testers-") as name:
+            folder = Path(name)
+            (folder / "ca.pem").write_bytes(authority().root)
+            port, https = serving_https(folder, hsts=HSTS_SECONDS)
+            cluster.gateway(https)
+            yield Site(port, cluster.host(each(slow), "shop"), folder)
+    finally:
+        cluster.stop()
+
+
+def sslyze(program: str, made: Site) -> set[str]:
+    """What differs from Mozilla's intermediate profile."""
+    target = f"127.0.0.1:{made.port}"
+    trusting = f"--certinfo_ca_file={made.folder}/ca.pem"
+    options = ("--mozilla_config=intermediate", f"--sni={HOSTNAME}", trusting)
+    found = subprocess.run([program, *options, target], capture_output=True, text=True).stdout
+    _, _, verdict = found.partition("COMPLIANCE AGAINST")
+    assert f"{target}: " in verdict, found[-2000:]
+    differences = re.findall(r"(?m)^\s+\* (\w+): (.*)$", verdict)
+    assert differences or "OK" in verdict, verdict
+    # Several of a kind stand in one line, such as {'secp521r1', 'X448'}.
+    named = [re.findall(r"'([^']+)'", text) or [name] for name, text in differences]
+    return {one for names in named for one in names}
+
+
+def testssl(program: str, made: Site) -> set[str]:
+    """Findings above LOW, of protocols, ciphers, keys, the certificate, fields and known holes."""
+    report = made.folder / "testssl.json"
+    quiet = ("--quiet", "--color", "0", "--warnings", "off", "--nodns", "none")
+    where = ("--ip", "127.0.0.1", "--add-ca", f"{made.folder}/ca.pem", "--jsonfile", str(report))
+    looks = ("-p", "-s", "-f", "-P", "-S", "-h", "-U")
+    subprocess.run([program, *quiet, *where, *looks, f"{HOSTNAME}:{made.port}"], check=False)
+    findings = json.loads(report.read_text())
+    assert len(findings) > len(looks), findings
+    passed = ("OK", "INFO", "LOW")
+    # That one is about the OpenSSL of the tester itself.
+    return {one["id"] for one in findings if one["severity"] not in passed} - {"engine_problem"}
+
+
+def h2spec(program: str, made: Site) -> set[str]:
+    """The cases that fail here and not at nginx."""
+    port = free_port()
+    http = f"""\
+access_log off;
+server {{
+  listen 127.0.0.1:{port} ssl http2;
+  ssl_certificate {made.folder}/site.pem; ssl_certificate_key {made.folder}/site.key;
+  location / {{ proxy_pass {made.host.address}; }}
+}}"""
+    parent = os.getpid()
+    nginx = subprocess.Popen(nginx_command(made.folder, http), preexec_fn=lambda: die_with(parent))
+    try:
+        wait_until(lambda: listens(port), what="nginx")
+        theirs = failed(program, made, port)
+        ours = failed(program, made, made.port)
+    finally:
+        nginx.terminate()
+        nginx.wait()
+    print(f"of {len(ours)} cases {sum(ours.values())} fail here, {sum(theirs.values())} at nginx")
+    return {name for name, fault in ours.items() if fault and not theirs[name]}
+
+
+def listens(port: int) -> bool:
+    """Whether a server accepts connections at this port."""
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+def failed(program: str, made: Site, port: int) -> dict[str, bool]:
+    """Each case of h2spec by its section and sentence, and whether it failed."""
+    hosts, report = made.folder / "hosts", made.folder / f"{port}.xml"
+    hosts.write_text(f"127.0.0.1 localhost {HOSTNAME}\n")
+    # It resolves the hostname that it asks for, and knows no other way to reach a server.
+    script = 'mount --bind "$0" /etc/hosts && exec "$@"'
+    resolving = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, str(hosts))
+    options = ("--strict", "--tls", "--insecure", "--host", HOSTNAME, "--port", str(port))
+    subprocess.run(
+        [*resolving, program, *options, "--junit-report", str(report)], stdout=subprocess.DEVNULL
+    )
+    cases = ElementTree.parse(report).getroot().iter("testcase")
+    return {f"{one.get('package')}: {one.get('classname')}": len(one) > 0 for one in cases}
+
+
+Tester = Callable[[str, Site], set[str]]
+TESTERS: dict[str, tuple[Tester, str]] = {
+    "sslyze": (sslyze, "pip install sslyze, in an environment of its own"),
+    "testssl": (testssl, "apt-get install testssl.sh"),
+    "h2spec": (h2spec, "see github.com/summerwind/h2spec"),
+}
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run one tester; 0 if docs/tls.md has a reason for all that it found."""
+    if len(argv) != 1 or argv[0] not in TESTERS:
+        print(__doc__, file=sys.stderr)
+        return 2
+    (name,) = argv
+    tester, remedy = TESTERS[name]
+    program = shutil.which(name)
+    if program is None:
+        print(f"skipped: {name} is not in PATH: {remedy}")
+        return 0
+    with site() as made:
+        found = tester(program, made)
+    docs = DOCS.read_text()
+    unexplained = {one for one in found if f"`{one}`" not in docs} - RFC_9113
+    for one in sorted(found):
+        print(f"{'without a reason' if one in unexplained else 'with a reason'}: {one}")
+    print(f"{name}: {len(found)} findings, {len(unexplained)} without a reason")
+    return 1 if unexplained else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

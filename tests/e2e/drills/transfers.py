@@ -1,0 +1,266 @@
+"""Transfers and signatures at size, after restarts and with wrong clocks.
+
+`python -m tests.e2e.drills.transfers [large] [cost] [flood] [alike] [expiry] [orders]`; by default
+all.
+"""
+
+import json
+import random
+import socket
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import dns.dnssec
+import dns.exception
+import dns.message
+
+from smartgw_dns.dnssec.signing import DAY
+from tests.e2e.drills.outages import FAKETIME, SteppedGateway
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.secondaries import (
+    KnotFollower,
+    NsdFollower,
+    Primaries,
+    ask,
+    key_of,
+    primaries,
+    transferred,
+)
+from tests.support.dns.zones import NS, SOA
+from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.servers import PATIENCE, free_port
+
+ZONE = "z.test."
+SMALL = f"$TTL 300\n{SOA}{NS}* A 192.0.2.1\nwww MX 1 Mail\n"
+LARGE = SMALL + "".join(f"m{number} A 192.0.2.2\n" for number in range(100_000))
+READERS, ORDERS = 50, 20
+
+
+def _write(rig: Primaries, number: int, labels: str = "az", at: int = 0) -> int:
+    """Put one number at the start and the end of the zone. Return the serial."""
+    record = {"type": "TXT", "ttl": 60, "rdata": [str(number)]}
+    changes = [{"name": f"{label}.{ZONE}", **record} for label in labels]
+    return int(rig.call("PATCH", ZONE, {"changes": changes}, at)["serial"])
+
+
+def large() -> bool:
+    """100,000 records while they are written, and for 50 secondaries at once."""
+    with primaries(1, {ZONE: LARGE}, ()) as rig, ThreadPoolExecutor(1) as pool:
+        port, serial, began = rig.ports[0], _write(rig, 2), time.monotonic()
+        reading = pool.submit(lambda: [transferred(port, ZONE, "dig") for _ in range(3)])
+        while not reading.done():
+            serial = _write(rig, serial + 1)
+            time.sleep(max(0, began + (serial - 2) / 10 - time.monotonic()))
+        took = (time.monotonic() - began) / 3
+        rate, mixed = (serial - 2) / 3 / took, 0
+        for lines in reading.result():
+            versions = {line.split('"')[1] for line in lines if " TXT " in line}
+            versions |= {lines[0].split()[6], lines[-1].split()[6]}
+            mixed += len(versions) != 1 or len(lines) != 100_007
+        print(f"{mixed} of 3 transfers mixed, {took:.1f} s each, at {rate:.1f} writes a second")
+        before = rig.transfers("axfr")
+        alone, beside = map(statistics.median, zip(*(_both(port) for _ in range(3)), strict=True))
+        done = rig.transfers("axfr") - before
+    print(
+        f"p99 {alone:.0f} us, {beside:.0f} us beside {done // 3} transfers: {beside / alone:.2f}x"
+    )
+    return not mixed and done == 3 * READERS and beside <= 1.5 * alone
+
+
+def _both(port: int) -> tuple[float, float]:
+    """The p99 of questions without transfers, and with them."""
+    until = time.monotonic() + 3
+    alone = _p99(port, lambda: time.monotonic() < until)
+    request = dns.message.make_query(ZONE, "AXFR")
+    request.use_tsig(key_of("dig"))
+    sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(READERS)]
+    # Real secondaries have their own machines, so these yield the processor at once.
+    argv = ["chrt", "--idle", "0", "cat"]
+    readers = [subprocess.Popen(argv, stdin=s.fileno(), stdout=subprocess.DEVNULL) for s in sockets]
+    for sock in sockets:
+        with sock:
+            sock.sendall(request.to_wire(prepend_length=True))
+            sock.shutdown(socket.SHUT_WR)
+    return alone, _p99(port, lambda: any(reader.poll() is None for reader in readers))
+
+
+def _p99(port: int, goes_on: Callable[[], bool]) -> float:
+    packet, took = dns.message.make_query(f"m1.{ZONE}", "A").to_wire(), []
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PATIENCE)
+        while goes_on():
+            began = time.perf_counter()
+            sock.sendto(packet, ("127.0.0.1", port))
+            sock.recv(512)
+            took.append(time.perf_counter() - began)
+            time.sleep(0.001)
+    return statistics.quantiles(took, n=100)[98] * 1e6
+
+
+def cost() -> bool:
+    """A change of one record of 100,000, and the zone's memory with all its signatures."""
+    with primaries(1, {ZONE: SMALL}, ()) as rig:
+        gateway, port = rig.gateways[0], rig.ports[0]
+
+        def measure(labels: str) -> tuple[float, int]:
+            began = _cpu(rig)
+            for label in labels:
+                _write(rig, 1, label)
+                ask(port, f"{label}.{ZONE}", "TXT", dnssec=True)
+            change, began = (_cpu(rig) - began) / len(labels), _cpu(rig)
+            count = len(transferred(port, ZONE, "dig"))
+            memory, whole = gateway.rss() - empty, _cpu(rig) - began
+            print(f"{count} records: change {change * 1e3:.1f} ms, AXFR {whole:.1f} s CPU")
+            return change, memory
+
+        rig.call("DELETE", ZONE)
+        empty = gateway.rss()
+        rig.call("PUT", f"{ZONE}/file", LARGE)
+        wait_until(lambda: rig.call("GET", ZONE)["records"] > 100_000)
+        plain = measure("abcdefghijklm")
+        rig.call("PUT", f"{ZONE}/dnssec")
+        wait_until(lambda: ask(port, ZONE, "DNSKEY").answer)
+        change, memory = (a / b for a, b in zip(measure("nopqrstuvwxyz"), plain, strict=True))
+    print(f"signed: a change costs {change:.2f}x, the zone takes {memory:.2f}x the memory")
+    return max(change, memory) <= 3
+
+
+def _cpu(rig: Primaries) -> float:
+    tasks = Path(f"/proc/{rig.gateways[0].pid}/task").glob("*/schedstat")
+    return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
+
+
+def flood() -> bool:
+    """Made-up names that fall between all 20,000 names of a zone, unsigned and signed in turns."""
+    chance, zones = random.Random(1), ("plain.test.", "signs.test.")
+    labels = [chance.randbytes(4).hex() for _ in range(20_000)]
+    text = SMALL + "".join(f"{label} A 192.0.2.2\n" for label in labels)
+    with (
+        primaries(1, dict.fromkeys(zones, text), ()) as rig,
+        socket.socket(type=socket.SOCK_DGRAM) as sock,
+    ):
+        rig.call("PUT", f"{zones[1]}/dnssec")
+        wait_until(lambda: ask(rig.ports[0], zones[1], "DNSKEY").answer)
+        sock.settimeout(PATIENCE)
+        sock.connect(("127.0.0.1", rig.ports[0]))
+
+        def each(zone: str) -> float:
+            packet = dns.message.make_query(f"{'x' * 12}.{zone}", "A", want_dnssec=True).to_wire()
+            began = _cpu(rig)
+            for at in range(0, len(labels), 50):
+                for label in labels[at : at + 50]:
+                    made_up = label + chance.randbytes(2).hex()
+                    sock.send(packet[:13] + made_up.encode() + packet[25:])
+                assert all(sock.recv(1_232)[7] for _ in range(50)), "each has an answer"
+            return (_cpu(rig) - began) / len(labels) * 1e6
+
+        first, *later = ([*map(each, zones)] for _ in range(10))
+    plain, signed = map(statistics.median, zip(*later, strict=True))
+    print(f"the first name in each gap {first[1]:.0f} us, later ones {signed:.1f} us")
+    print(f"unsigned {plain:.1f} us: {signed / plain:.2f}x")
+    return bool(signed <= 2 * plain)
+
+
+def alike() -> bool:
+    """Six gateways, one after a restart, and one whose clock is a day ahead."""
+    with primaries(6, {ZONE: SMALL}, ()) as rig:
+        rig.call("PUT", f"{ZONE}/dnssec")
+        rig.settled(ZONE)
+        differences = 0
+        for at in range(6):
+            serial = _write(rig, at, at=at)
+            rig.settled(ZONE, at)
+            found = {tuple(transferred(port, ZONE, "dig", serial - 1)) for port in rig.ports}
+            differences += len(found) == 1 and " SOA " in found.pop()[1]
+        forms = {tuple(transferred(port, ZONE, "dig")) for port in rig.ports}
+        first = rig.gateways[0]
+        first.terminate()
+        stepped = SteppedGateway(first.cluster)
+        stepped.config, stepped.internal_port = first.config, first.internal_port
+        stepped.step(0)
+        with stepped:
+            forms.add(tuple(transferred(rig.ports[0], ZONE, "dig")))
+            stepped.step(DAY)
+            wait_until(lambda: "gateway_clock" in stepped.problems())
+            print(stepped.problems()["gateway_clock"]["message"])
+            valid = _is_valid(rig.ports[0], time.time())
+    print(f"{len(forms)} form of 7 AXFRs; {differences} of 6 IXFRs alike at all; valid: {valid}")
+    return (len(forms), differences, valid) == (1, 6, True)
+
+
+def _is_valid(port: int, now: float) -> bool | None:
+    """Whether an answer of a server validates until its TTL is over. None without an answer."""
+    keys = ask(port, ZONE, "DNSKEY").answer
+    answer = ask(port, f"www.{ZONE}", "MX", dnssec=True).answer
+    if not keys or not answer:
+        return None
+    try:
+        for moment in (now, now + answer[0].ttl):
+            dns.dnssec.validate(answer[0], answer[1], {keys[0].name: keys[0]}, now=moment)
+    except dns.exception.ValidationFailure:
+        return False
+    return True
+
+
+class _LaterKnot(KnotFollower):
+    ahead = 0
+
+    def command(self) -> list[str]:
+        return ["env", f"LD_PRELOAD={FAKETIME}", f"FAKETIME=+{self.ahead}", *super().command()]
+
+
+def expiry() -> bool:
+    """Knot without gateways, started again on each of 40 days. EXPIRE is 14 days."""
+    with primaries(1, {ZONE: SMALL}, [_LaterKnot]) as rig:
+        rig.call("PUT", f"{ZONE}/dnssec")
+        rig.settled(ZONE)
+        rig.gateways[0].kill()
+        knot, days = rig.followers[0], []
+        for day in range(1, 41):
+            knot.terminate()
+            _LaterKnot.ahead = day * DAY - 3_600
+            knot.start()
+            time.sleep(0.5)
+            days.append(_is_valid(knot.port, time.time() + _LaterKnot.ahead))
+    print(f"valid on {days.count(True)} days, silent {days.count(None)}, bogus {days.count(False)}")
+    return days == [True] * 14 + [None] * 26
+
+
+def orders() -> bool:
+    """Pebble asks only NSD, which loads changes every 6 s at most."""
+    port = free_port()
+
+    class SlowNsd(NsdFollower):
+        def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
+            super().__init__(ports, listed)
+            self.port = port
+            self.text += "server:\n  xfrd-reload-timeout: 6\n"
+
+    names = [f"b{number}.example.com" for number in range(ORDERS)]
+    with (
+        Pebble(dns_port=port) as pebble,
+        primaries(
+            *(2, {"example.com.": SMALL}, [SlowNsd]),
+            base_domains=[BASE_DOMAIN, *names],
+            listen={"https": ["127.0.0.1:0"]},
+            certs={"authorities": [pebble.directory], "authority_ca": str(pebble.ca_file)},
+        ) as rig,
+    ):
+
+        def valid() -> int:
+            listed = json.loads(rig.gateways[0].internal("/api/v3/certificates")[1])["certificates"]
+            return sum(one["name"] in names and one["state"] == "valid" for one in listed)
+
+        wait_until(lambda: valid() == ORDERS, 300, rig.gateways[0].log)
+        print(f"{valid()} certificates from {pebble.orders()} orders")
+        return pebble.orders() == ORDERS
+
+
+if __name__ == "__main__":
+    drills = {drill.__name__: drill for drill in (large, cost, flood, alike, expiry, orders)}
+    sys.exit(sum(not drills[name]() for name in sys.argv[1:] or drills))

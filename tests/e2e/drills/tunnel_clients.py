@@ -1,0 +1,311 @@
+"""Clients of a host that dials a gateway: `python -m tests.e2e.drills.tunnel_clients PART`.
+
+`leave`: 10,000 give up their requests beside a download. `node`: 1,500 leave the documentation's
+host in JavaScript. `full`: 1,000 come while all streams are in use. `stalled`: a download beside
+ten that read nothing. `far`: a download and an upload over a long path, beside plain TCP. Prints
+the figure last, and fails where tests/tunnel_checks.py says.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.servers import PATIENCE
+from tests.support.tunnel_hosts import TunnelledHost, node_example, opened, over_tls, tunnelled
+from tests.support.upstreams import Connection, Upstream
+
+CLIENTS, AT_ONCE, PAUSE_SECONDS = 10_000, 60, 0.1
+CLIENTS_OF_NODE = 1_500
+PARTS, PART_SECONDS = 400, 0.1
+"""Of the download beside the clients that leave."""
+ONE_WAY_SECONDS, BYTES_A_SECOND = 0.05, 20e6
+SIZE = 100_000_000
+LEAST_SHARE = 0.8
+STREAMS, REQUESTS = 4, 1_000
+STALLED, ROUNDS, LEAST_BESIDE_STALLED = 10, 5, 0.9
+_PIECE = 65_536
+
+
+class App:
+    """Counts the requests that clients give up. `/slow` is a download of some time."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.begun = self.given_up = 0
+
+    def __call__(self, connection: Connection) -> None:
+        """Serve one connection."""
+        while True:
+            if connection.request().raw_target == b"/slow":
+                connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % PARTS)
+                for _ in range(PARTS):
+                    connection.send(b"x")
+                    time.sleep(PART_SECONDS)
+                continue
+            with self.lock:
+                self.begun += 1
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx")
+            connection.ended()
+            with self.lock:
+                self.given_up += 1
+            return
+
+
+def leave() -> tuple[str, bool]:
+    """Have clients give up. Return the figure, and whether it is good."""
+    app, cluster = App(), Cluster(enrolled=1)
+    try:
+        gateway = cluster.gateway()
+        with tunnelled(cluster, gateway, script=app) as host:
+            wait_until(lambda: sum(opened(gateway, host.host_id, 0.0)) == 2)
+            began = time.monotonic()
+            got: list[int] = []
+            download = threading.Thread(target=lambda: got.append(_download(gateway, host)))
+            download.start()
+            asyncio.run(_leave(gateway.port, host.hostname, "/", CLIENTS))
+            wait_until(lambda: app.given_up == app.begun, what="the app to hear of each")
+            download.join()
+            same = opened(gateway, host.host_id, began) == (2, 0)
+        figure = f"{CLIENTS} clients left, {app.begun} had reached the app, it heard of"
+        figure += f" {app.given_up}; the download had {got[0]} of {PARTS} bytes"
+        return figure, same and got == [PARTS] and app.begun >= CLIENTS
+    finally:
+        cluster.stop()
+
+
+def _download(gateway: Gateway, host: TunnelledHost) -> int:
+    return len(gateway.ask(host.hostname, "/slow").body)
+
+
+async def _leave(port: int, hostname: str, target: str, count: int) -> None:
+    """Have so many clients leave in the middle of their answers."""
+    left = 0
+
+    async def leave() -> None:
+        nonlocal left
+        while left < count:
+            left += 1
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(f"GET {target} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+            if await reader.readexactly(12) != b"HTTP/1.1 200":
+                left -= 1  # the host is full
+                await asyncio.sleep(PAUSE_SECONDS)
+            writer.transport.abort()
+
+    await asyncio.gather(*(leave() for _ in range(AT_ONCE)))
+
+
+def node() -> tuple[str, bool]:
+    """Have clients leave a host on another HTTP/2 library. Return as `leave` does."""
+    example = node_example().replace("dial()\ndial()\n", "dial()\n")
+    endless = "=> request.url === '/endless' ? response.write('x') : response.end("
+    example = example.replace("=> response.end(", endless)
+    assert endless in example
+    cluster = Cluster(enrolled=1)
+    try:
+        with tempfile.TemporaryDirectory(prefix="smartgw-node-") as folder:
+            changes, url, pin = over_tls(Path(folder))
+            gateway, host_id = cluster.gateway(changes), cluster.new_host_id()
+            hostname = f"node.{BASE_DOMAIN}"
+            key = seed_file(Path(folder, "host.seed"), host_id)
+            told = {
+                "GATEWAY": url,
+                "PIN": pin,
+                "HOST": host_id,
+                "APP": "node",
+                "KEY_FILE": str(key),
+            }
+            with subprocess.Popen(["node", "-e", example], env={**os.environ, **told}) as process:
+                try:
+                    wait_until(lambda: gateway.ask(hostname).status == 200, what="node to serve")
+                    began = time.monotonic()
+                    asyncio.run(_leave(gateway.port, hostname, "/endless", CLIENTS_OF_NODE))
+                    wait_until(lambda: gateway.ask(hostname).status == 200, what="a free stream")
+                    same = opened(gateway, host_id, began) == (1, 0)
+                finally:
+                    process.kill()
+        kept = "is the same" if same else "was lost"
+        return f"{CLIENTS_OF_NODE} clients left node's server; its tunnel {kept}", same
+    finally:
+        cluster.stop()
+
+
+def full() -> tuple[str, bool]:
+    """Use all streams of a host. Return the figure, and whether it is good."""
+    release = threading.Event()
+
+    def hang(connection: Connection) -> None:
+        while True:
+            if connection.request().raw_target == b"/hang":
+                release.wait(PATIENCE)
+            connection.reply()
+
+    cluster = Cluster(enrolled=2)
+    try:
+        gateway = cluster.gateway({"tunnels": {"streams": STREAMS}})
+        with (
+            tunnelled(cluster, gateway, script=hang, tunnels=1) as host,
+            contextlib.ExitStack() as held,
+        ):
+            for _ in range(STREAMS):
+                client = held.enter_context(gateway.downstream())
+                client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            wait_until(lambda: len(host.upstream.requests) == STREAMS)
+            answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
+            refused = sum(one.status == 503 and b'"saturated"' in one.body for one in answers)
+            with tunnelled(cluster, gateway, app=host.app):
+                answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
+            served = sum(one.status == 200 for one in answers)
+            waiting = not release.is_set() and len(host.upstream.requests) == STREAMS
+            release.set()
+        figure = f"{refused} of {REQUESTS} were refused at once, {served} served by a second host"
+        return figure, waiting and refused == served == REQUESTS
+    finally:
+        cluster.stop()
+
+
+def _method(number: int) -> str:
+    return ("GET", "POST")[number % 2]
+
+
+def stalled() -> tuple[str, bool]:
+    """Measure beside clients that read nothing. Return the figure, and whether it is good."""
+    cluster = Cluster(enrolled=1)
+    seconds: dict[int, list[float]] = {0: [], STALLED: []}
+    try:
+        gateway = cluster.gateway()
+        with tunnelled(cluster, gateway, script=_bulk, tunnels=1) as host:
+            for _ in range(ROUNDS):
+                for beside, found in seconds.items():
+                    with contextlib.ExitStack() as stack:
+                        for _ in range(beside):
+                            client = stack.enter_context(gateway.downstream(receive_buffer=4_096))
+                            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+                        time.sleep(0.5)  # until they hold all that they are given
+                        found.append(_transfer(gateway.port, host.hostname, "GET"))
+        share = min(seconds[0]) / min(seconds[STALLED])
+        figure = f"{share:.2f} of the rate beside {STALLED} clients that read nothing"
+        return figure, share >= LEAST_BESIDE_STALLED
+    finally:
+        cluster.stop()
+
+
+class LongPath:
+    """A relay to a port of this machine, with a delay and a limited rate in each direction."""
+
+    def __init__(self, to_port: int) -> None:
+        self._to = to_port
+        self._ready = threading.Event()
+        threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
+        self._ready.wait()
+
+    async def _serve(self) -> None:
+        server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        self.port: int = server.sockets[0].getsockname()[1]
+        self._ready.set()
+        await server.serve_forever()
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        upstream = await asyncio.open_connection("127.0.0.1", self._to)
+        ways = _carry(reader, upstream[1]), _carry(upstream[0], writer)
+        await asyncio.gather(*ways, return_exceptions=True)
+        for end in (writer, upstream[1]):
+            end.transport.abort()
+
+
+async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Pass bytes on in one direction."""
+    loop = asyncio.get_running_loop()
+    on_the_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+    async def arrive() -> None:
+        while True:
+            due, data = await on_the_way.get()
+            await asyncio.sleep(due - loop.time())
+            if not data:
+                writer.write_eof()
+                return
+            writer.write(data)
+            await writer.drain()
+
+    arriving = asyncio.create_task(arrive())
+    free = loop.time()
+    while data := await reader.read(_PIECE):
+        free = max(free, loop.time()) + len(data) / BYTES_A_SECOND
+        on_the_way.put_nowait((free + ONE_WAY_SECONDS, data))
+        await asyncio.sleep(free - loop.time())
+    on_the_way.put_nowait((free + ONE_WAY_SECONDS, b""))
+    await arriving
+
+
+def _bulk(connection: Connection) -> None:
+    """Take uploads, and give downloads."""
+    while True:
+        if connection.request().method == "POST":
+            connection.reply()
+        else:
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % SIZE)
+            for _ in range(SIZE // 1_000_000):
+                connection.send(bytes(1_000_000))
+
+
+def far() -> tuple[str, bool]:
+    """Measure over a long path. Return the figure, and whether it is good."""
+    cluster, plain = Cluster(enrolled=1), Upstream(_bulk)
+    try:
+        gateway = cluster.gateway()
+        url = f"http://127.0.0.1:{LongPath(gateway.port).port}"
+        host = TunnelledHost(cluster, "far", cluster.new_host_id(), _bulk, [url])
+        wait_until(lambda: gateway.state(host.host_id) == "healthy")
+        gateway.in_table()
+        port = LongPath(plain.port).port
+        shares = []
+        for method in ("GET", "POST"):
+            seconds = [_transfer(at, host.hostname, method) for at in (port, gateway.port)]
+            shares.append(seconds[0] / seconds[1])
+        host.end()
+        figure = f"of the rate of plain TCP: download {shares[0]:.2f}, upload {shares[1]:.2f}"
+        return figure, min(shares) >= LEAST_SHARE
+    finally:
+        cluster.stop()
+        plain.close()
+
+
+def _transfer(port: int, hostname: str, method: str) -> float:
+    """Return the seconds of a download, or of an upload."""
+    begun = time.monotonic()
+    length = SIZE if method == "POST" else 0
+    with socket.create_connection(("127.0.0.1", port)) as client:
+        head = f"{method} / HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: {length}\r\n\r\n"
+        client.sendall(head.encode())
+        for _ in range(length // 1_000_000):
+            client.sendall(bytes(1_000_000))
+        left = 1 if length else SIZE
+        while left > 0:
+            data = client.recv(1 << 18)
+            assert data, "the connection ended"
+            left -= len(data)
+    return time.monotonic() - begun
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run one part."""
+    parts = {"leave": leave, "node": node, "full": full, "stalled": stalled, "far": far}
+    figure, good = parts[arguments[0]]()
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

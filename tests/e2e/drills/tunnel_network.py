@@ -1,0 +1,326 @@
+"""Hosts on machines that nobody can dial: `python -m tests.e2e.drills.tunnel_network PART`.
+
+`apps`: a page, a WebSocket, events, 300 MiB each way, an early 413 and trailers. Fails if clients
+see anything else than with a direct host (contract 13.10). `frozen`: the hosts, their paths and the
+gateway stand still for longer than a tunnel lives. Fails if a host does not come back (13.7).
+`proxied`: a host whose only way out is a forward proxy with a password, and whose clock says 1970
+(13.2). Prints the figure last. Needs root, iproute2, iptables; `proxied` also tinyproxy and
+libfaketime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from aiohttp import ClientSession, ClientTimeout
+
+from tests.e2e.drills.networks import Machine, Network
+from tests.e2e.drills.outages import FAKETIME
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.servers import Server
+from tests.support.tunnel_hosts import DiallingHost, opened, over_tls
+from tests.support.upstreams import Connection, Upstream, serve
+
+GATEWAY = "10.18.0.1"
+PIECE = bytes(range(256)) * 4096
+PIECES = 300
+HOSTS, FROZEN_SECONDS = 4, 22.0
+PROXY_PORT = 3128
+
+
+class Site:
+    """A gateway on a machine of its own, and machines that it cannot dial."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self._network = Network()
+        self._count = 1
+        self._stack = stack
+        stack.enter_context(self._network.machine(GATEWAY).inside())
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smartgw-site-")))
+        changes, self.url, self.pin = over_tls(folder, GATEWAY)
+        self.cluster = Cluster(enrolled=12)
+        stack.callback(self.cluster.stop)
+        self.gateway = self.cluster.gateway(changes)
+
+    def home(self) -> Machine:
+        """Add a machine that gets answers only, as behind NAT."""
+        self._count += 1
+        address = f"10.18.0.{self._count}"
+        made = self._network.machine(address)
+        with made.inside():
+            _iptables("-A INPUT ! -i lo -m conntrack --ctstate NEW -j DROP")
+            listening = self._stack.enter_context(socket.create_server(("", 0)))
+        with contextlib.suppress(TimeoutError):
+            socket.create_connection((address, listening.getsockname()[1]), 0.5).close()
+            raise AssertionError("the gateway can dial the host")
+        return made
+
+    def host(self, home: Machine, to_port: int, *before: str) -> DiallingHost:
+        """Start a host there, for an app at a port of its machine."""
+        app, host_id = self.cluster.new_app(), self.cluster.new_host_id()
+        made = DiallingHost(
+            *(self.cluster, app, host_id, to_port, self.url, "--pin", self.pin),
+            before=("nsenter", f"--net={home.path}", *before),
+        )
+        self._stack.callback(made.stop)
+        made.spawn()
+        return made
+
+
+def _iptables(rule: str) -> None:
+    subprocess.run(["iptables", *rule.split()], check=True)
+
+
+# ---- apps ----
+
+
+class DemoApp(Server):
+    """The demo's app. It announces itself where it finds the bus."""
+
+    def __init__(self, cluster: Cluster, app: str, before: Sequence[str] = ()) -> None:
+        super().__init__()
+        self.app, host_id = app, cluster.new_host_id()
+        key = seed_file(self.folder / "host.seed", host_id)
+        self._command = [
+            *(*before, sys.executable, "-m", "smartgw.demo.app", "--app", app),
+            *("--cluster", cluster.cluster_id, "--host-id", host_id, "--key", str(key)),
+            *("--bus", cluster.nats.url, "--state", str(self.folder), "--port", str(self.port)),
+        ]
+
+    def command(self) -> list[str]:
+        return self._command
+
+    def ready(self) -> bool:
+        return self.running
+
+
+def _scripted(connection: Connection) -> None:
+    """Refuse uploads to `/early` by their heads, and answer others with trailers."""
+    while True:
+        request = connection.head()
+        if request.raw_target == b"/early":
+            connection.reply(b"too large", "413 Content Too Large", "Connection: close")
+            time.sleep(1.0)  # the rest of the body is not read
+            return
+        connection.read_body(request)
+        told = json.dumps([request.body.decode(), str(request.trailers)]).encode()
+        head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n\r\n"
+        connection.send(head, b"%x\r\n%b\r\n0\r\nX-Sum: 7\r\n\r\n" % (len(told), told))
+
+
+async def _pieces() -> AsyncIterator[bytes]:
+    for _ in range(PIECES):
+        yield PIECE
+
+
+async def _use(port: int, hostname: str) -> dict[str, object]:
+    """Return what a client sees of the demo's app."""
+    url, found = f"http://127.0.0.1:{port}", dict[str, object]()
+    async with ClientSession(headers={"Host": hostname}, timeout=ClientTimeout(120)) as session:
+        async with session.get(url) as page:
+            found["page"] = page.status, page.content_type, b"</html>" in await page.read()
+        async with session.ws_connect(f"{url}/ws") as websocket:
+            await websocket.send_str("hello")
+            await websocket.send_bytes(PIECE)
+            text, data = await websocket.receive_str(), await websocket.receive_bytes()
+            found["WebSocket"] = text, data == PIECE
+        async with session.get(f"{url}/sse") as events:
+            lines = [await events.content.readline() for _ in range(9)]
+            found["events"] = [line for line in lines if line.startswith(b"id: ")]
+        async with session.post(f"{url}/echo", data=_pieces()) as upload:
+            told = json.loads(await upload.read())
+            found["upload"] = told["body_length"], told["body_sha256"]
+        digest = hashlib.sha256()
+        async with session.get(f"{url}/bytes/{PIECES * len(PIECE)}") as download:
+            async for piece in download.content.iter_any():
+                digest.update(piece)
+        found["download"] = digest.hexdigest()
+    return found
+
+
+def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
+    """Return what a client sees of an early answer, and of trailers."""
+    found: dict[str, object] = {}
+    head = f"HTTP/1.1\r\nHost: {hostname}\r\n"
+    with gateway.downstream() as client:
+        length = PIECES * len(PIECE)
+        client.send(f"POST /early {head}Content-Length: {length}\r\n\r\n".encode())
+        with contextlib.suppress(OSError):
+            while not client.readable(0):
+                client.send(PIECE[:65_536])
+        answer = client.answer("POST")
+        found["early"] = answer.status, answer.body, answer.complete
+    with gateway.downstream() as client:
+        fields = "TE: trailers\r\nTrailer: X-Up\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(f"POST / {head}{fields}2\r\nup\r\n0\r\nX-Up: 1\r\n\r\n".encode())
+        answer = client.answer("POST")
+        found["trailers"] = answer.body.lower(), str(answer.trailers).lower()
+    return found
+
+
+def apps() -> tuple[str, bool]:
+    """Use apps of both kinds of hosts. Return the figure, and whether it is good."""
+    with contextlib.ExitStack() as stack:
+        site = Site(stack)
+        home, cluster, gateway = site.home(), site.cluster, site.gateway
+        near = DemoApp(cluster, "near")
+        far = DemoApp(cluster, "far", ("nsenter", f"--net={home.path}"))
+        for app in (near, far):
+            stack.callback(app.stop)
+            app.spawn()
+        with home.inside():
+            scripted = Upstream(_scripted)
+        direct = cluster.host(_scripted)
+        hosts = [site.host(home, port) for port in (far.port, scripted.port)]
+        for host in hosts:
+            host.wait_ready()
+        wait_until(lambda: gateway.ask(f"near.{BASE_DOMAIN}").status == 200)
+        seen = []
+        direct_ones = f"near.{BASE_DOMAIN}", direct.hostname
+        for demo, other in (direct_ones, [host.hostname for host in hosts]):
+            seen.append(asyncio.run(_use(gateway.port, demo)) | _use_scripted(gateway, other))
+        scripted.close()
+    assert seen[0]["early"] == (413, b"too large", True), seen[0]
+    for name, value in seen[0].items():
+        same = seen[1][name] == value
+        print(f"{name}: {value}{'' if same else f', but {seen[1][name]}'}")
+    alike = sum(seen[0][name] == seen[1][name] for name in seen[0])
+    return f"{alike} of {len(seen[0])} are the same as with a direct host", seen[0] == seen[1]
+
+
+# ---- what stands still ----
+
+
+@contextlib.contextmanager
+def _stopped(servers: Sequence[Server]) -> Iterator[None]:
+    for server in servers:
+        server.freeze()
+    yield
+    for server in servers:
+        server.thaw()
+
+
+@contextlib.contextmanager
+def _lossy(homes: Sequence[Machine]) -> Iterator[None]:
+    """Lose all packets that come to the gateway's machine or to these."""
+
+    def change(how: str) -> None:
+        _iptables(f"-{how} INPUT -i eth0 -j DROP")
+        for home in homes:
+            with home.inside():
+                _iptables(f"-{how} INPUT -i eth0 -j DROP")
+
+    change("I")
+    yield
+    change("D")
+
+
+def frozen() -> tuple[str, bool]:
+    """Freeze each part in turn. Return the figure, and whether it is good."""
+    with contextlib.ExitStack() as stack:
+        site = Site(stack)
+        gateway = site.gateway
+        homes = [site.home() for _ in range(HOSTS)]
+        hosts = []
+        for home in homes:
+            with home.inside():
+                upstream = Upstream(serve)
+            stack.callback(upstream.close)
+            hosts.append(site.host(home, upstream.port))
+        for host in hosts:
+            host.wait_ready()
+
+        def is_back(host: DiallingHost, moment: float) -> bool:
+            _, fresh = opened(gateway, host.host_id, moment)
+            return fresh > 0 and gateway.ask(host.hostname).status == 200
+
+        back = 0
+        parts = {"hosts": _stopped(hosts), "paths": _lossy(homes), "gateway": _stopped([gateway])}
+        for name, standing in parts.items():
+            began = time.monotonic()
+            with standing:
+                time.sleep(FROZEN_SECONDS)
+                if name != "gateway":
+                    kept = sum(sum(opened(gateway, host.host_id, began)) for host in hosts)
+                    assert not kept, f"the gateway has kept {kept} tunnels"
+            came = 0
+            for host in hosts:
+                with contextlib.suppress(TimeoutError):
+                    wait_until(partial(is_back, host, began))
+                    came += 1
+            print(f"{name}: {came} of {HOSTS} hosts came back", flush=True)
+            back += came
+    wanted = HOSTS * len(parts)
+    return f"{back} of {wanted} came back", back == wanted
+
+
+# ---- a forward proxy ----
+
+
+class Tinyproxy(Server):
+    """A forward proxy that wants a password."""
+
+    def command(self) -> list[str]:
+        config = self.folder / "tinyproxy.conf"
+        config.write_text(
+            f"Port {PROXY_PORT}\nListen {GATEWAY}\nTimeout 600\nBasicAuth far s3cret\n"
+        )
+        program = shutil.which("tinyproxy")
+        assert program is not None, "apt-get install tinyproxy"
+        return [program, "-d", "-c", str(config)]
+
+    def ready(self) -> bool:
+        with contextlib.suppress(OSError):
+            socket.create_connection((GATEWAY, PROXY_PORT), 1).close()
+            return True
+        return False
+
+
+def proxied() -> tuple[str, bool]:
+    """Have a host dial through a proxy, without a clock. Return the figure, and whether it is
+    good.
+    """
+    with contextlib.ExitStack() as stack:
+        site = Site(stack)
+        home = site.home()
+        stack.enter_context(Tinyproxy())
+        with home.inside():
+            _iptables(f"-A OUTPUT ! -o lo -p tcp ! --dport {PROXY_PORT} -j DROP")
+            upstream = Upstream(serve)
+        stack.callback(upstream.close)
+        assert FAKETIME is not None, "apt-get install libfaketime"
+        clock = (
+            f"LD_PRELOAD={FAKETIME}",
+            "FAKETIME=@1970-01-02 00:00:00",
+            "FAKETIME_DONT_FAKE_MONOTONIC=1",
+        )
+        proxy = f"{GATEWAY}:{PROXY_PORT}"
+        stranger = site.host(home, upstream.port, "env", f"HTTPS_PROXY=http://{proxy}")
+        wait_until(lambda: "answers 407" in stranger.log())
+        proven = f"HTTPS_PROXY=http://far:s3cret@{proxy}"
+        host = site.host(home, upstream.port, "env", proven, *clock).wait_ready()
+        served = sum(site.gateway.ask(host.hostname).status == 200 for _ in range(100))
+    return f"{served} of 100 requests served through the proxy, by a host in 1970", served == 100
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run one part."""
+    figure, good = {"apps": apps, "frozen": frozen, "proxied": proxied}[arguments[0]]()
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,166 @@
+"""What hosts that dial keep and lose (contract 13.5, 13.13).
+
+`python -m tests.e2e.drills.tunnel_outages away|revoked`. `away`: without the bus and the shared
+state a tunnel is cut 100 times, then the gateway starts anew, with its last good state and without.
+Fails if the host does not come back, or if its app is ever unknown. `revoked`: 100 enrolments and
+tokens are taken back under load. Fails if a request reaches a host after status has said so. Prints
+the figure last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from smartgw_hosts.tunnel.tokens import SECRET_BYTES, digest_of, token_text
+from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.generations import metric
+from tests.support.raw_http import BadAnswer
+from tests.support.relays import Relay
+from tests.support.restarting_gateway import KeepingGateway
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import TunnelledHost, opened
+from tests.support.upstreams import serve
+
+CUTS, HOSTS, AT_ONCE = 100, 100, 20
+
+
+def _enrol(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> tuple[str, str]:
+    """Enrol a host for the app of its name. Return the path that ends this, and the token."""
+    token = ""
+    if by_token:
+        token = token_text(name, secrets.token_bytes(SECRET_BYTES))
+        path = f"/api/v3/enrolment-tokens/{cluster_id}/{name}"
+        soon = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 3600))
+        wanted = {"digest": digest_of(token.partition(".")[2]), "uses": 1, "expires": soon}
+    else:
+        path = f"/api/v3/enrolments/{cluster_id}/{name}"
+        wanted = {"key": identity_of(name).public_key.text, "expires": None}
+    status, body = gateway.internal(path, "PUT", {**wanted, "apps": [name]})
+    assert status in (200, 201), body
+    return path, token
+
+
+def away() -> tuple[str, bool]:
+    """End the bus. Return the figure, and whether it is good."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.nats.stop)
+        stack.callback(cluster.stop)
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()), "state")
+        gateway = KeepingGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
+        gateway.start()
+        relay = stack.enter_context(Relay(gateway.port))
+        _enrol(gateway, cluster.cluster_id, "far", by_token=False)
+        urls = [f"http://127.0.0.1:{relay.port}"]
+        host = TunnelledHost(cluster, "far", "far", serve, urls, tunnels=1)
+        stack.callback(host.end)
+        wait_until(lambda: gateway.ask(host.hostname).status == 200)
+        cluster.nats.kill()
+        back = 0
+        for _ in range(CUTS):
+            moment = time.monotonic()
+            while opened(gateway, "far", moment)[0]:
+                relay.cut(1)  # the newest may be a dial that was not needed
+                time.sleep(0.02)
+            wait_until(
+                lambda moment=moment: opened(gateway, "far", moment) == (0, 1),  # type: ignore[misc]
+                what="a new tunnel",
+            )
+            back += gateway.ask(host.hostname).status == 200
+        print(f"{back} of {CUTS} cut tunnels came back without the bus", flush=True)
+        gateway.terminate()
+        gateway.spawn()
+        kept = _statuses(gateway, host.hostname, lambda status: status == 200)
+        gateway.terminate()
+        shutil.rmtree(folder)
+        gateway.spawn()
+        lost = _statuses(gateway, host.hostname, lambda _: _refused(gateway) > 0)
+    figure = f"{back} of {CUTS} came back; started anew the gateway answered {sorted(kept)}, "
+    figure += f"without a state on disk {sorted(lost)}"
+    return figure, back == CUTS and kept <= {200, 503} and lost == {503}
+
+
+def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> set[int]:
+    """Return the statuses that clients get until one is the last."""
+    seen = set()
+
+    def is_over() -> bool:
+        with contextlib.suppress(OSError, BadAnswer):
+            status = gateway.ask(hostname).status
+            seen.add(status)
+            return over(status)
+        return False
+
+    wait_until(is_over)
+    return seen
+
+
+def _refused(gateway: Gateway) -> float:
+    """Return how many openings were refused because no enrolments are known."""
+    return metric(gateway, 'smartgw_openings_refused_total{reason="not_ready"}')
+
+
+def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
+    """Take back what one host has. Return whether no request came to it that was sent later."""
+    name = f"leaver-{number}"
+    path, token = _enrol(gateway, cluster.cluster_id, name, by_token=number % 2 == 1)
+    urls = [f"http://127.0.0.1:{gateway.port}"]
+    host = TunnelledHost(cluster, name, name, serve, urls, token=token or None)
+    over = threading.Event()
+    sent = ["/0"]
+
+    def ask() -> None:
+        while not over.is_set():
+            sent.append(f"/{len(sent)}")
+            gateway.ask(host.hostname, sent[-1])
+            time.sleep(0.005)
+
+    client = threading.Thread(target=ask)
+    try:
+        wait_until(lambda: gateway.ask(host.hostname, "/0").status == 200)
+        client.start()
+        assert gateway.internal(path, "DELETE")[0] == 204
+        wait_until(lambda: gateway.known(name).get("last_tunnel_end") == "revoked")
+        allowed = {target.encode() for target in sent}
+        time.sleep(1.0)
+        return allowed >= {request.raw_target for request in host.upstream.requests}
+    finally:
+        over.set()
+        client.join()
+        host.end()
+
+
+def revoked() -> tuple[str, bool]:
+    """Take enrolments and tokens back. Return the figure, and whether it is good."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
+    try:
+        # The hosts go on to dial, and would use up what strangers of this address may do.
+        free = {"openings": 0, "failures": 0}
+        gateway = cluster.gateway({"state": {"bucket": BUCKET}, "tunnels": free})
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            good = sum(pool.map(lambda n: _revoke(cluster, gateway, n), range(HOSTS)))
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+    return f"{good} of {HOSTS} got no request after status said `revoked`", good == HOSTS
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run one part."""
+    figure, good = {"away": away, "revoked": revoked}[arguments[0]]()
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

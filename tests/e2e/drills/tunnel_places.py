@@ -1,0 +1,177 @@
+"""Gateways behind HAProxy, and hosts that know its address alone (contract 13.6, 13.11).
+
+`python -m tests.e2e.drills.tunnel_places change|source`. `change`: 1,000 requests to each of three
+gateways with two workers. Then, under load, a fourth joins, one leaves, one is killed and comes
+back. Fails if a read fails, or more writes than the killed one had. `source`: the balancer sends
+each address to one gateway. Fails if the host or status does not say so. Prints the figure last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from tests.e2e.drills.tunnels import CLIENTS, App, Load
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.generations import end
+from tests.support.raw_http import Answer, BadAnswer, Downstream
+from tests.support.servers import Nats, Server, free_port
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import DiallingHost
+from tests.support.upstreams import Upstream
+
+GATEWAYS, WORKERS, HOSTS = 3, 2, 2
+REQUESTS = 1_000
+AWAY_SECONDS = 12.0
+"""So long hosts dial a killed gateway in vain, before it starts anew."""
+
+
+class Balancer(Server):
+    """HAProxy, which passes TCP on: that of clients to ready gateways, that of hosts to all."""
+
+    def __init__(self, gateways: Sequence[Gateway], balance: str) -> None:
+        super().__init__()
+        self.hosts_port = free_port()
+        servers = "".join(
+            f" server g{n} 127.0.0.1:{gateway.port} check port {gateway.internal_port}\n"
+            for n, gateway in enumerate(gateways)
+        )
+        self._config = f"""\
+defaults
+ mode tcp
+ timeout connect 2s
+ timeout client 1h
+ timeout server 1h
+ option redispatch 1
+ default-server inter 200ms fall 1 rise 1
+listen clients
+ bind 127.0.0.1:{self.port}
+ option httpchk GET /readyz
+{servers}
+listen hosts
+ bind 127.0.0.1:{self.hosts_port}
+ balance {balance}
+ option httpchk GET /healthz
+{servers}
+"""
+
+    def command(self) -> list[str]:
+        config = self.folder / "haproxy.cfg"
+        config.write_text(self._config)
+        program = shutil.which("haproxy", path="/usr/sbin:/usr/bin:/usr/local/sbin")
+        assert program is not None, "apt-get install haproxy"
+        return [program, "-db", "-f", str(config)]
+
+    def ready(self) -> bool:
+        with contextlib.suppress(OSError, BadAnswer), self._connect() as client:
+            client.send(b"GET / HTTP/1.1\r\nHost: nobody.test\r\n\r\n")
+            return client.answer().status > 0
+        return False
+
+    def _connect(self) -> Downstream:
+        return Downstream(("127.0.0.1", self.port))
+
+    def ask(self, hostname: str, raw_target: str, method: str) -> Answer:
+        """Send a request. As browsers do, send a read again whose connection has ended."""
+        for _ in range(2 if method == "GET" else 1):
+            with contextlib.suppress(OSError, BadAnswer), self._connect() as client:
+                head = f"{method} {raw_target} HTTP/1.1\r\nHost: {hostname}\r\n"
+                client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
+                answer = client.answer(method)
+                if answer.complete:
+                    return answer
+        return Answer(0, b"", [], b"")
+
+
+def _await_hosts(gateway: Gateway) -> None:
+    """Wait until each host has its tunnels to each worker."""
+
+    def places() -> Counter[str]:
+        hosts = gateway.hosts().values()
+        return Counter(tunnel["place"] for host in hosts for tunnel in host["tunnels"])
+
+    wait_until(lambda: places().total() == 2 * HOSTS * WORKERS, what=lambda: places())
+
+
+def change() -> tuple[str, bool]:
+    """Add and end gateways. Return the figure, and whether it is good."""
+    cluster, app = Cluster(nats=Nats(jetstream=True).start(), enrolled=HOSTS), App()
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.nats.stop)
+        stack.callback(cluster.stop)
+        settings = {
+            "state": {"bucket": BUCKET},
+            "processes": {"workers": WORKERS, "unready_wait": 1.0},
+            # A gateway that starts hears of the others meanwhile, as with the usual settings.
+            "discovery": {"heartbeat": 3.0},
+        }
+        made = [Gateway(cluster, settings) for _ in range(GATEWAYS + 1)]
+        cluster.start(*made[:GATEWAYS])
+        balancer = stack.enter_context(Balancer(made, "roundrobin"))
+        upstream = Upstream(app)
+        stack.callback(upstream.close)
+        served, url = cluster.new_app(), f"http://127.0.0.1:{balancer.hosts_port}"
+        for _ in range(HOSTS):
+            host = DiallingHost(cluster, served, cluster.new_host_id(), upstream.port, url)
+            stack.enter_context(host)
+        for gateway in cluster.gateways:
+            _await_hosts(gateway)
+        failed = 0
+        for gateway in cluster.gateways:
+            for number in range(REQUESTS):
+                method = ("GET", "POST")[number % 2]
+                failed += gateway.ask(host.hostname, "/each", method).status != 200
+        print(f"{REQUESTS} requests to each of {GATEWAYS} gateways, {failed} failed", flush=True)
+        with Load(balancer, host.hostname) as load:
+            cluster.start(made[GATEWAYS])
+            _await_hosts(made[GATEWAYS])
+            load.tell("a fourth has joined")
+            cluster.gateways.remove(made[0])
+            assert end(made[0]) == 0
+            load.tell("one has left")
+            made[1].kill()
+            time.sleep(AWAY_SECONDS)
+            load.tell("one was killed")
+            made[1].start()
+            _await_hosts(made[1])
+            load.tell("it is back")
+            before = len(load.found)
+            wait_until(lambda: len(load.found) > before + REQUESTS)
+        for gateway in made:
+            gateway.stop()
+    figure, good = load.judge(app, may_fail=CLIENTS)
+    return figure, good and not failed
+
+
+def source() -> tuple[str, bool]:
+    """Let a host meet one gateway of two. Return the figure, and whether it is good."""
+    cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.nats.stop)
+        stack.callback(cluster.stop)
+        made = cluster.start(*(Gateway(cluster, {"state": {"bucket": BUCKET}}) for _ in range(2)))
+        balancer = stack.enter_context(Balancer(made, "source"))
+        upstream = Upstream(App())
+        stack.callback(upstream.close)
+        url = f"http://127.0.0.1:{balancer.hosts_port}"
+        host = DiallingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
+        stack.callback(host.stop)
+        host.spawn()
+        wait_until(lambda: "did not meet these gateways" in host.log(), what=host.log)
+        wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in made))
+    return "the host's log and status name the gateway that was not met", True
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run one part."""
+    figure, good = {"change": change, "source": source}[arguments[0]]()
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,241 @@
+"""Hosts that dial out, under load (contract 13.7, 13.9): `python -m tests.e2e.drills.tunnels PART`.
+
+`cuts [COUNT]` breaks tunnels at random moments. `restarts [REQUESTS]` replaces a host's process 20
+times. Both end with what became of reads and writes. `cost [REQUESTS]` compares the gateway's CPU
+time with that of requests to a direct host.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import sys
+import threading
+import time
+from collections import Counter
+from types import TracebackType
+from typing import Protocol, Self
+
+from tests.bench import proc
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.generations import end
+from tests.support.raw_http import Answer
+from tests.support.relays import Relay
+from tests.support.servers import PATIENCE
+from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.upstreams import Connection, Upstream
+
+HOSTS, CLIENTS, PAUSE = 4, 4, 0.05
+TUNNELS = 4 * HOSTS
+RESTARTS = 20
+ROUNDS = 3
+
+
+class App:
+    """Counts how often each request was executed. Some take a while."""
+
+    def __init__(self) -> None:
+        self.executed: Counter[bytes] = Counter()
+        self._lock = threading.Lock()
+
+    def __call__(self, connection: Connection) -> None:
+        while True:
+            request = connection.request()
+            with self._lock:
+                self.executed[request.raw_target] += 1
+            time.sleep(random.choice((0, 0, 0, 0.02)))
+            connection.reply(bytes(random.choice((10, 20_000))))
+
+
+class Asked(Protocol):
+    """A gateway, or what stands before several."""
+
+    @property
+    def port(self) -> int: ...
+
+    def ask(self, hostname: str, raw_target: str, method: str) -> Answer: ...
+
+
+class Load:
+    """Clients that read and write until the end of the block.
+
+    Attributes:
+        found: the status of each request by its target, and how much of it had left.
+        errors: the reasons of the gateway's errors.
+    """
+
+    def __init__(self, gateway: Asked, hostname: str) -> None:
+        self.found: dict[str, tuple[int, str]] = {}
+        self.errors: Counter[str] = Counter()
+        self._gateway, self._hostname = gateway, hostname
+        self._over = threading.Event()
+        self._threads = [threading.Thread(target=self._ask, args=(n,)) for n in range(CLIENTS)]
+
+    def __enter__(self) -> Self:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._over.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _ask(self, client: int) -> None:
+        number = 0
+        while not self._over.is_set():
+            number += 1
+            method = random.choice(("GET", "POST"))
+            target = f"/{method}/{self._gateway.port}/{client}/{number}"
+            answer = self._gateway.ask(self._hostname, target, method)
+            status = answer.status if answer.complete else 0
+            self.found[target] = status, answer.one("x-smartgw-request-sent")
+            if status != 200:
+                reason = re.search(rb'"reason": *"(\w+)"', answer.body)
+                self.errors[f"{status} {reason[1].decode() if reason else ''}"] += 1
+
+    def tell(self, what: str) -> None:
+        """Print what has happened, and the count of requests and errors until now."""
+        print(f"{what}: {len(self.found)} requests, {self.errors.total()} errors", flush=True)
+
+    def judge(self, app: App, may_fail: int) -> tuple[str, bool]:
+        """Return what became of the requests, and whether that is good.
+
+        `may_fail`: number of writes that may fail. Each must say whether it had left.
+        """
+        reads = [status for target, (status, _) in self.found.items() if target[1] == "G"]
+        writes = {target: one for target, one in self.found.items() if target[1] == "P"}
+        failed = sum(status != 200 for status in reads)
+        lost = sum(status != 200 for status, _ in writes.values())
+        twice = sum(app.executed[target.encode()] > 1 for target in writes)
+        wrong = sum(
+            status not in (0, 200)
+            and (
+                sent not in ("none", "full") or (sent == "none" and target.encode() in app.executed)
+            )
+            for target, (status, sent) in writes.items()
+        )
+        if self.errors:
+            print("errors: " + ", ".join(f"{n} x {why}" for why, n in self.errors.items()))
+        figure = (
+            f"{len(reads):,} reads, {failed} failed; {len(writes):,} writes, {lost} failed, "
+            f"{twice} executed twice, {wrong} reported wrongly"
+        )
+        return figure, not (failed or twice or wrong) and lost <= may_fail
+
+
+def cuts(count: int) -> tuple[str, bool]:
+    """Break tunnels. Return the figure, and whether it is good."""
+    cluster, app = Cluster(enrolled=HOSTS), App()
+    try:
+        gateway = cluster.gateway()
+        with Relay(gateway.port) as relay:
+            served, urls = cluster.new_app(), [f"http://127.0.0.1:{relay.port}"]
+            hosts = [
+                TunnelledHost(
+                    *(cluster, served, cluster.new_host_id(), app, urls), tunnels=TUNNELS // HOSTS
+                )
+                for _ in range(HOSTS)
+            ]
+            wait_until(lambda: _tunnels(gateway) == TUNNELS)
+            with Load(gateway, hosts[0].hostname) as load:
+                while _ended(gateway) < count:
+                    if _tunnels(gateway) > 1:  # so that each request has another one
+                        relay.cut(TUNNELS)
+                    time.sleep(2 * PAUSE * random.random())
+            print(f"{_ended(gateway)} tunnels were cut")
+            for host in hosts:
+                host.end()
+    finally:
+        cluster.stop()
+    return load.judge(app, may_fail=len(load.found))
+
+
+def _tunnels(gateway: Gateway) -> int:
+    return sum(len(host["tunnels"]) for host in gateway.hosts().values())
+
+
+def _ended(gateway: Gateway) -> int:
+    metrics = gateway.internal("/metrics")[1]
+    return sum(map(int, re.findall(rb"^smartgw_tunnel_ends_total\{.*\} (\d+)$", metrics, re.M)))
+
+
+def restarts(count: int) -> tuple[str, bool]:
+    """Replace a host's process by newer ones. Return the figure, and whether it is good."""
+    cluster, app = Cluster(enrolled=1), App()
+    upstream = Upstream(app)
+    try:
+        gateway = cluster.gateway({"processes": {"workers": 2}})
+        served, host_id = cluster.new_app(), cluster.new_host_id()
+        url = f"http://127.0.0.1:{gateway.port}"
+
+        def started() -> DiallingHost:
+            return DiallingHost(cluster, served, host_id, upstream.port, url).start()
+
+        running = started()
+        with Load(gateway, f"{served}.{BASE_DOMAIN}") as load:
+            for _ in range(RESTARTS):
+                following = started()
+                assert end(running) == 0, running.log()
+                running.stop()
+                running = following
+            wait_until(lambda: len(load.found) >= count, 10 * PATIENCE)
+        running.stop()
+    finally:
+        cluster.stop()
+        upstream.close()
+    return load.judge(app, may_fail=0)
+
+
+def cost(count: int) -> tuple[str, bool]:
+    """Compare with a direct host. Return the figure, and whether it is good."""
+    cluster, app = Cluster(), App()
+    try:
+        gateway = cluster.gateway()
+        direct = cluster.host(app)
+        urls = [f"http://127.0.0.1:{gateway.port}"]
+        dialled = TunnelledHost(cluster, cluster.new_app(), cluster.new_host_id(), app, urls)
+        wait_until(lambda: _tunnels(gateway) == 2, PATIENCE)
+        least: dict[str, float] = {}
+        for _ in range(ROUNDS):
+            for hostname in (direct.hostname, dialled.hostname):
+                spent = _spent(gateway, hostname, count)
+                least[hostname] = min(spent, least.get(hostname, spent))
+        dialled.end()
+    finally:
+        cluster.stop()
+    plain, tunnelled = least[direct.hostname], least[dialled.hostname]
+    figure = f"{tunnelled * 1e6:.0f} us on a tunnel, {plain * 1e6:.0f} us to a direct host"
+    return figure, tunnelled <= 2 * plain
+
+
+def _spent(gateway: Gateway, hostname: str, count: int) -> float:
+    """Return the gateway's CPU seconds for a request, by clients that send one after the other."""
+
+    def ask() -> None:
+        with gateway.downstream() as client:
+            for _ in range(count // CLIENTS):
+                client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+                assert client.answer().status == 200
+
+    threads = [threading.Thread(target=ask) for _ in range(CLIENTS)]
+    before = proc.cpu_seconds([gateway.pid])
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return (proc.cpu_seconds([gateway.pid]) - before) / count
+
+
+if __name__ == "__main__":
+    what, *rest = sys.argv[1:] or ["cuts"]
+    parts = {"cuts": (cuts, 1_000), "restarts": (restarts, 10_000), "cost": (cost, 10_000)}
+    run, usual = parts[what]
+    figure, good = run(int(rest[0]) if rest else usual)
+    print(figure)
+    sys.exit(0 if good else 1)

@@ -1,0 +1,127 @@
+"""The systemd units: does the gateway work with the system calls that its unit allows?
+
+`python -m tests.e2e.drills.units`. systemd need not run: the drill puts the unit's filter in force
+as systemd does, with libseccomp, and starts a gateway with two workers and a sidecar below it. Two
+more generations take over, as in an upgrade and a rollback. Then the state is restored.
+"""
+
+import ctypes
+import errno
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
+from tests.support.generations import Successor, end, exit_code, restore
+from tests.support.paths import REPO
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.upstreams import Upstream, serve
+
+UNITS = REPO / "infra/systemd"
+REQUESTS = 200
+_ALLOW, _ERROR = 0x7FFF0000, 0x00050000
+
+
+def allowed(unit: Path) -> set[str]:
+    """The names of the system calls that a unit allows."""
+    found = calls("@default")
+    lines = re.findall(r"^SystemCallFilter=(~?)(.+)$", unit.read_text(), re.MULTILINE)
+    assert lines, f"{unit.name} has no filter"
+    for but, names in lines:
+        named = {call for name in names.split() for call in calls(name)}
+        found = found - named if but else found | named
+    return found
+
+
+def calls(name: str) -> set[str]:
+    """The system calls of a set such as @system-service, or the one of this name."""
+    if not name.startswith("@"):
+        return {name}
+    argv = ["systemd-analyze", "--no-pager", "syscall-filter", name]
+    told = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
+    members = [line.strip() for line in told.splitlines()[1:]]
+    return {call for each in members if each and each[0] != "#" for call in calls(each)}
+
+
+def become(unit: Path, argv: list[str]) -> None:
+    """Become a program that may use only the system calls that a unit allows."""
+    names = allowed(unit)
+    seccomp = ctypes.CDLL("libseccomp.so.2")
+    seccomp.seccomp_init.restype = ctypes.c_void_p
+    rules = ctypes.c_void_p(seccomp.seccomp_init(_ERROR | errno.EPERM))
+    for name in names:
+        number = seccomp.seccomp_syscall_resolve_name(name.encode())
+        # This machine or this library may not know the newest and the oldest.
+        if number >= 0 and seccomp.seccomp_rule_add(rules, _ALLOW, number, 0):
+            raise OSError(f"no rule for {name}")
+    if seccomp.seccomp_load(rules):
+        raise OSError("the filter is not taken")
+    os.execv(argv[0], argv)
+
+
+def below(unit: str, argv: Sequence[str]) -> list[str]:
+    """The command that starts another one below the filter of a unit."""
+    return [sys.executable, "-m", __spec__.name, str(UNITS / unit), *argv]
+
+
+class UnitGateway(Gateway):
+    """A gateway that may do what smartgw@.service allows."""
+
+    def command(self) -> list[str]:
+        return below("smartgw@.service", super().command())
+
+
+class UnitSuccessor(UnitGateway, Successor):
+    """The next generation, in a unit of its own."""
+
+
+class UnitSidecar(Sidecar):
+    """A sidecar that may do what smartgw-host@.service allows."""
+
+    def command(self) -> list[str]:
+        return below("smartgw-host@.service", super().command())
+
+
+def main() -> int:
+    """Serve requests below both filters; 0 if all were answered and all ended in order."""
+    with ExitStack() as stack:
+        nats = stack.enter_context(Nats(jetstream=True))
+        cluster, upstream = Cluster(nats=nats, enrolled=1), Upstream(serve)
+        stack.callback(upstream.close)
+        stack.callback(cluster.stop)
+        handover = str(nats.folder / "handover.sock")
+        settings: Config = {
+            "processes": {"workers": 2, "unready_wait": 0, "handover": handover},
+            "state": {"bucket": BUCKET, "dir": str(nats.folder / "state")},
+        }
+        gateways = [*cluster.start(UnitGateway(cluster, settings))]
+        port = int(upstream.address.rpartition(":")[2])
+        app = cluster.new_app()
+        sidecar = UnitSidecar(cluster, cluster.new_host_id(), [app], port, raw=False)
+        stack.enter_context(sidecar)
+        gateways[0].internal(f"/api/v3/apps/{app}", "PUT", {"limit": 600_000})
+        for _ in range(2):
+            gateways.append(stack.enter_context(UnitSuccessor(gateways[-1])))
+            assert exit_code(gateways[-2]) == 0
+        last = gateways[-1]
+        restore([last], f"/api/v3/apps/{app}")
+        answers = [last.ask(f"{app}.{BASE_DOMAIN}").status for _ in range(REQUESTS)]
+        codes = [end(sidecar), end(last)]
+        refused = sum(server.log().count("not permitted") for server in (*gateways, sidecar))
+    good = answers.count(200)
+    print(
+        f"after upgrade, rollback and restore {good} of {REQUESTS} answered, "
+        f"{refused} calls refused, exit codes {codes}"
+    )
+    return int(good < REQUESTS or refused > 0 or codes != [0, 0])
+
+
+if __name__ == "__main__":
+    if len(sys.argv) > 1:
+        become(Path(sys.argv[1]), sys.argv[2:])
+    sys.exit(main())

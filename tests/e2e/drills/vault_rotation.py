@@ -1,0 +1,158 @@
+"""The key of the vault is changed while clients connect to two gateways: how many fail?
+
+`python -m tests.e2e.drills.vault_rotation`. Follows the steps of docs/certificates.md, and each
+gateway hands over to its successor at each of them. At the end the old key opens nothing, and a
+gateway that has only the new one serves all certificates. Exit code 1 when a client failed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.generations import QUICK, Successor, clean, handing_over
+from tests.support.raw_http import BadAnswer
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+
+DOMAINS, CLIENTS = 30, 3
+
+
+class Clients:
+    """Clients that connect without end: for a page, and for the certificate of each domain."""
+
+    def __init__(self, ports: list[int], hostname: str, root: str) -> None:
+        self.served = 0
+        self.failed: list[str] = []
+        self._ports, self._hostname = ports, hostname
+        self._trusting = ssl.create_default_context(cadata=root)
+        self._any = ssl.create_default_context()
+        self._any.check_hostname, self._any.verify_mode = False, ssl.CERT_NONE
+        self._over = threading.Event()
+        self._threads = [threading.Thread(target=self._run, args=(n,)) for n in range(CLIENTS)]
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        """Wait for the last of them."""
+        self._over.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _run(self, number: int) -> None:
+        while not self._over.is_set():
+            number += 1
+            at = ("127.0.0.1", self._ports[number % len(self._ports)])
+            try:
+                with TlsDownstream(at, domain(number % DOMAINS), context=self._any):
+                    pass
+                with TlsDownstream(at, self._hostname, context=self._trusting) as client:
+                    client.send(f"GET / HTTP/1.1\r\nHost: {self._hostname}\r\n\r\n".encode())
+                    status = client.answer().status
+                    if status != 200:
+                        self.failed.append(f"status {status}")
+            except (OSError, BadAnswer) as error:
+                self.failed.append(repr(error))
+            self.served += 1
+
+
+def domain(number: int) -> str:
+    """The hostname of an app, with a certificate of its own."""
+    return f"www.customer-{number}.test"
+
+
+def told(gateway: Gateway) -> dict[str, Any]:
+    """What it says of the certificates."""
+    found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
+    return found
+
+
+def all_valid(gateway: Gateway) -> bool:
+    """Whether it has a certificate for each name."""
+    states = [one["state"] for one in told(gateway)["certificates"]]
+    return len(states) >= DOMAINS + 1 and set(states) == {"valid"}
+
+
+def follow(generations: list[Gateway], vault: Mapping[str, Path]) -> None:
+    """Have each gateway hand over to one with these keys."""
+    section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in vault.items())
+    for number, gateway in enumerate(generations[-2:]):
+        text = gateway.config.read_text()
+        gateway.config.write_text(re.sub(r"\[vault\]\n(?:.+\n)*", f"[vault]\n{section}", text))
+        generations.append(Successor(gateway).start())
+        print(f"gateway {number + 1} has {', '.join(vault)}", flush=True)
+
+
+def drill(folder: Path) -> tuple[str, bool]:
+    """Return the figure and whether it is good enough."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    old, new = (seed_file(folder / f"{name}.seed", name) for name in ("old", "new"))
+    ports = [free_port(), free_port()]
+    generations: list[Gateway] = []
+    clients = None
+    try:
+        for number, port in enumerate(ports):
+            changes = {
+                **QUICK,
+                "listen": {"https": [f"127.0.0.1:{port}"]},
+                "certs": {"authorities": ["local"]},
+                "vault": {"key_file": str(old)},
+                "state": {"bucket": "smartgw", "dir": str(folder / f"state-{number}")},
+            }
+            generations.append(handing_over(cluster, changes))
+        cluster.gateways = generations[:]
+        host = cluster.host()
+        for number in range(DOMAINS):
+            body = {"hostnames": [domain(number)]}
+            generations[0].internal(f"/api/v3/apps/app-{number}", "PUT", body)
+        wait_until(lambda: all(map(all_valid, generations)), 300.0, "all certificates")
+        clients = Clients(ports, host.hostname, told(generations[0])["roots"][BASE_DOMAIN])
+        for vault in (
+            {"key_file": old, "second_key_file": new},
+            {"key_file": new, "second_key_file": old},
+        ):
+            follow(generations, vault)
+            cluster.gateways = generations[-2:]
+        began = time.monotonic()
+        wait_until(
+            lambda: [told(one)["second_key_secrets"] for one in generations[-2:]] == [0, 0],
+            300.0,
+            "all keys encrypted anew",
+        )
+        print(f"all keys are encrypted anew after {time.monotonic() - began:.0f} s", flush=True)
+        follow(generations, {"key_file": new})
+        wait_until(lambda: all(map(all_valid, generations[-2:])), 60.0, "all certificates")
+        time.sleep(2.0)
+        clients.stop()
+        for failure in clients.failed[:5]:
+            print(failure)
+        figure = f"{len(clients.failed)} of {clients.served} clients failed while the key changed"
+        return figure, not clients.failed and clients.served > DOMAINS
+    finally:
+        if clients is not None:
+            clients.stop()
+        cluster.gateways = []
+        clean(*reversed(generations))
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def main() -> int:
+    """Run the drill; 0 when it is good enough."""
+    with tempfile.TemporaryDirectory(prefix="smartgw-vault-") as folder:
+        figure, good = drill(Path(folder))
+    print(figure)
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,323 @@
+"""Three clusters go from the version before to this one and back, one by one, under load.
+
+`python -m tests.e2e.drills.versions [--before COMMIT] [--python PYTHON] [--workers 1]`. They share
+one state, and each has a host of either version. Clients at every gateway read, write and keep
+WebSockets to apps of every cluster, while services change records. Nobody repeats a request. At the
+end, a gateway of each version without a copy on disk must find the same records.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from infra.release.artefacts import call, environment
+from smartgw.callers.tokens import AUDIENCE, ISSUER
+from smartgw.demo.cluster import issuer_keys
+from smartgw.demo.issuer import write_issuer
+from smartgw_hosts.ownership.formula import owner
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Config,
+    Gateway,
+    identity_of,
+    seed_file,
+    wait_until,
+)
+from tests.support.generations import Successor, exit_code
+from tests.support.paths import REPO
+from tests.support.raw_peer import entry, write_list
+from tests.support.servers import PATIENCE, Server
+from tests.support.state_stores import BUCKET, NatsCluster
+
+BEFORE = "47dd1977e7b69cf8e468ebf60b650d697199c312"
+"""The version that users upgrade from."""
+CLUSTERS = ("c1", "c2", "c3")
+APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
+"""One that each cluster owns."""
+PROBES = 200
+
+
+class OfVersion(Gateway):
+    """A gateway in the environment of `python`."""
+
+    python = sys.executable
+
+    def command(self) -> list[str]:
+        # Without -P, each Python would import the clone that this runs in.
+        return [self.python, "-P", *super().command()[1:]]
+
+
+class NextVersion(OfVersion, Successor):
+    """Takes over from the gateway before it."""
+
+
+class DemoHost(Server):
+    """The demo's app, with the SDK in the environment of `python`."""
+
+    def __init__(self, cluster: Cluster, python: str, counters: Path) -> None:
+        super().__init__()
+        self._cluster, self._id = cluster, cluster.new_host_id()
+        self._command = [
+            *(python, "-Pm", "smartgw.demo.app", f"--cluster={cluster.cluster_id}"),
+            *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
+            *(f"--bus={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
+            *(f"--app={app}" for app in APPS),
+        ]
+
+    def command(self) -> list[str]:
+        return self._command
+
+    def ready(self) -> bool:
+        return self._cluster.gateways[0].state(self._id) == "healthy"
+
+
+class Fleet(contextlib.ExitStack):
+    """The clusters, on three bus servers. `gateways` has the generations that serve."""
+
+    def __init__(self, folder: Path, old: str, new: str) -> None:
+        super().__init__()
+        self.folder, self.old, self.new = folder, old, new
+        self.token = write_issuer(folder)["service"]
+        self.gateways: list[Gateway] = []
+
+    def start(self, workers: int) -> None:
+        """Start all in the old version, and a host of each version in each cluster."""
+        bus = NatsCluster()
+        self.callback(bus.stop)
+        asyncio.run(bus.start())
+        first = []
+        for name, server in zip(CLUSTERS, bus.all, strict=True):
+            cluster = Cluster(name, server, enrolled=2)
+            self.callback(cluster.stop)
+            handover = str(self.folder / f"{name}.sock")
+            own = {
+                "state": {"bucket": BUCKET, "replicas": 3, "dir": str(self.folder / name)},
+                "processes": {"drain": 8.0, "workers": workers, "handover": handover},
+            }
+            first.append(OfVersion(cluster, {**self._settings(name), **own}))
+        listed = (entry(one.cluster.cluster_id, f"http://127.0.0.1:{one.port}") for one in first)
+        write_list(self.folder / "clusters.json", *listed)
+        for gateway in first:
+            self.gateways.append(self._run(gateway, self.old))
+            gateway.cluster.gateways = [gateway]
+            for python in (self.old, self.new):
+                self.callback(DemoHost(gateway.cluster, python, self.folder).start().stop)
+
+    def replace(self, number: int, python: str) -> None:
+        """Have a version take over in a cluster, and wait until the other has ended."""
+        before = self.gateways[number]
+        self.gateways[number] = self._run(NextVersion(before), python)
+        assert exit_code(before) == 0, before.log()
+
+    def newcomer(self, python: str) -> Gateway:
+        """Start a gateway that knows the state from the bus alone."""
+        settings = {**self._settings(CLUSTERS[0]), "state": {"bucket": BUCKET, "replicas": 3}}
+        return self._run(OfVersion(self.gateways[0].cluster, settings), python)
+
+    def _run(self, gateway: OfVersion, python: str) -> Gateway:
+        gateway.python = python
+        self.callback(gateway.stop)
+        return gateway.start()
+
+    def _settings(self, name: str) -> Config:
+        issuer = {"issuer": ISSUER, "audience": AUDIENCE, "roles": ["service"]}
+        seed = seed_file(self.folder / f"{name}.seed", f"cluster {name}")
+        return {
+            "peers": {"file": str(self.folder / "clusters.json")},
+            "identity": {"seed_file": str(seed)},
+            "auth": {"issuer": [issuer | {"jwks_file": str(issuer_keys(self.folder))}]},
+            "discovery": {"heartbeat": 1.0},
+        }
+
+
+def changes(cluster: str) -> Iterator[tuple[str, dict[str, Any] | None]]:
+    """Yield paths of the API with their new content, or None to delete. Most are written once."""
+    zone = f"dns/zones/{cluster}.example"
+    yield zone, {"nameservers": ["ns.example.net."]}
+    for n in count(1):
+        key = identity_of(f"{cluster} {n}").public_key.text
+        yield f"apps/{cluster}-{n}", {"limit": n, "hostnames": [f"{n}.{cluster}.example.org"]}
+        yield f"enrolments/{cluster}/other-{n}", {"key": key, "apps": ["other"]}
+        yield f"{zone}/rrsets/n{n}.{cluster}.example/A", {"ttl": 60, "rdata": ["192.0.2.1"]}
+        if n > 10:
+            # Often the other version has written it.
+            yield f"apps/{cluster}-{n - 10}", None if n % 3 == 0 else {"limit": n}
+
+
+class Load:
+    """All clients. `done` counts successes by kind, `records` has what was acknowledged."""
+
+    def __init__(self, session: aiohttp.ClientSession, token: str) -> None:
+        self.done: Counter[str] = Counter()
+        self.failed: Counter[str] = Counter()
+        self.records: dict[str, dict[str, Any] | None] = {}
+        self.over = False
+        self._session = session
+        self._service = {"Authorization": f"Bearer {token}", "Connection": "close"}
+
+    def keep_api_connections(self) -> None:
+        """Keep them from now on. As `BEFORE` ends, it can fail a call on such a connection."""
+        self._service.pop("Connection", None)
+
+    async def at(self, gateway: Gateway) -> None:
+        """Run the clients of one gateway's addresses until `over`."""
+        change = partial(self._change, gateway, changes(gateway.cluster.cluster_id))
+        clients = [self._repeat("API writes", change, 0.2)]
+        for app in APPS:
+            clients += (
+                self._repeat("reads", partial(self._ask, gateway, app, "GET"), 0.05),
+                self._repeat("writes", partial(self._ask, gateway, app, "POST"), 0.05),
+                self._repeat("WebSockets", partial(self._talk, gateway, app), 0),
+            )
+        await asyncio.gather(*clients)
+
+    async def probe(self, gateway: Gateway, times: int) -> None:
+        """Ask on new connections, for about as long as a gateway takes to start and take over."""
+
+        async def ask(app: str) -> None:
+            answer = await asyncio.to_thread(gateway.ask, f"{app}.{BASE_DOMAIN}", "/echo")
+            assert answer.status == 200, answer.status
+
+        for number in range(times):
+            await self._count("probes", ask(APPS[number % len(APPS)]))
+            await asyncio.sleep(0.3)
+
+    async def lost(self, gateway: Gateway) -> set[str]:
+        """Return the records that a gateway does not have as they were acknowledged."""
+        wrong = set()
+        for path, wanted in self.records.items():
+            status, found = await self._api(gateway, "GET", path)
+            if not (wanted.items() <= json.loads(found).items() if wanted else status == 404):
+                wrong.add(path)
+        return wrong
+
+    async def _repeat(self, kind: str, act: Callable[[], Awaitable[None]], pause: float) -> None:
+        while not self.over:
+            await self._count(kind, act())
+            await asyncio.sleep(pause)
+
+    async def _count(self, kind: str, action: Awaitable[None]) -> None:
+        try:
+            await action
+        except (AssertionError, OSError, aiohttp.ClientError) as error:
+            why = f"{kind}: {error!r}"[:300]
+            self.failed[why] += 1
+            if self.failed.total() <= 20:
+                print(why, flush=True)
+        else:
+            self.done[kind] += 1
+
+    async def _ask(self, gateway: Gateway, app: str, method: str) -> None:
+        url, host = f"http://127.0.0.1:{gateway.port}/counter", {"Host": f"{app}.{BASE_DOMAIN}"}
+        async with self._session.request(method, url, headers=host) as response:
+            body = await response.text()
+            assert response.status == 200, body
+
+    async def _talk(self, gateway: Gateway, app: str) -> None:
+        url, host = f"http://127.0.0.1:{gateway.port}/ws", {"Host": f"{app}.{BASE_DOMAIN}"}
+        async with self._session.ws_connect(url, headers=host) as socket:
+            while not self.over:
+                text = str(self.done["messages"])
+                with contextlib.suppress(ConnectionError):  # the close frame is read below
+                    await socket.send_str(text)
+                answer = await socket.receive(PATIENCE)
+                if (answer.type, answer.data) == (aiohttp.WSMsgType.CLOSE, 1001):
+                    return
+                assert answer.data == text, answer
+                self.done["messages"] += 1
+                await asyncio.sleep(0.1)
+
+    async def _change(
+        self, gateway: Gateway, planned: Iterator[tuple[str, dict[str, Any] | None]]
+    ) -> None:
+        path, content = next(planned)
+        self.records.pop(path, None)  # unknown, unless this is acknowledged
+        status, body = await self._api(gateway, "PUT" if content else "DELETE", path, content)
+        assert status < 300, f"{path}: {body}"
+        self.records[path] = content
+
+    async def _api(
+        self, gateway: Gateway, method: str, path: str, content: object = None
+    ) -> tuple[int, str]:
+        url = f"http://127.0.0.1:{gateway.internal_port}/api/v3/{path}"
+        async with self._session.request(method, url, json=content, headers=self._service) as got:
+            return got.status, await got.text()
+
+
+async def drill(fleet: Fleet) -> int:
+    """Go up and down under load, and print the figure; 0 if nothing failed or was lost."""
+    steps = [(number, python) for python in (fleet.new, fleet.old) for number in range(3)]
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(PATIENCE)) as session:
+        # Else aiohttp would repeat a GET or PUT whose connection was closed.
+        session._retry_connection = False
+        load = Load(session, fleet.token)
+        clients = asyncio.gather(*map(load.at, fleet.gateways))
+        for step, (number, python) in enumerate(steps):
+            if python == fleet.old:
+                load.keep_api_connections()
+            print(f"{CLUSTERS[number]} goes {'up' if python == fleet.new else 'down'}", flush=True)
+            await asyncio.gather(
+                load.probe(fleet.gateways[number], len(range(step, PROBES, len(steps)))),
+                asyncio.to_thread(fleet.replace, number, python),
+            )
+        load.over = True
+        await clients
+        readers = [*fleet.gateways, fleet.newcomer(fleet.old), fleet.newcomer(fleet.new)]
+        wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, what="one digest")
+        lost = {path for gateway in readers for path in await load.lost(gateway)}
+    # The demo's app appends one byte for each write.
+    counted = sum(file.stat().st_size for file in fleet.folder.glob("*.count"))
+    print(", ".join(f"{number} {kind}" for kind, number in load.done.items()), *sorted(lost)[:9])
+    failed = load.failed.total()
+    print(
+        f"{failed} of {load.done.total() - load.done['messages'] + failed} requests failed, "
+        f"{len(lost)} of {len(load.records)} records lost, apps counted {counted} of "
+        f"{load.done['writes']} writes, {load.done['probes']} of {PROBES} probes"
+    )
+    return int(bool(failed or lost) or counted != load.done["writes"])
+
+
+def _digest(gateway: Gateway) -> str:
+    return str(json.loads(gateway.internal("/readyz")[1])["state"]["digest"])
+
+
+def install(commit: str, folder: Path) -> str:
+    """Install a commit with its own locked dependencies. Return its Python."""
+    source = folder / "source"
+    call("git", "clone", "--quiet", "--shared", "--no-checkout", REPO, source)
+    call("git", "-C", source, "checkout", "--quiet", commit)
+    locked = ("--no-deps", "-r", source / "requirements.lock")
+    python = environment(sys.executable, folder / "before", *locked)
+    call(python, "-m", "pip", "install", "--no-deps", "--no-build-isolation", source)
+    return str(python)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Install the version before, and run the drill."""
+    parser = argparse.ArgumentParser("versions", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--before", metavar="COMMIT", default=BEFORE)
+    parser.add_argument("--python", default=sys.executable, help="that has the new version")
+    parser.add_argument("--workers", type=int, default=1)
+    args = parser.parse_args(argv)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Fleet(Path(folder), install(args.before, Path(folder)), args.python) as fleet,
+    ):
+        fleet.start(args.workers)
+        return asyncio.run(drill(fleet))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

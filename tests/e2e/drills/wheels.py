@@ -1,0 +1,133 @@
+"""The files of a release, as a user gets them.
+
+`python -m tests.e2e.drills.wheels install|repeat [--release DIR] [--python PYTHON]`. Without a
+release, it builds the last commit. `install` types docs/releases.md and README in an empty
+environment. `repeat` builds again in another folder, compares the files, and changes one byte.
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from infra.release.__main__ import REPORT, build
+from infra.release.artefacts import call, environment
+from smartgw.installation.record import hash_files
+from tests.e2e.project import test_docs
+from tests.support.servers import free_port
+
+MOST_SDK_KIB, MOST_GATEWAY_MIB, MOST_SECONDS = 200, 15, 300
+
+
+def tag(python: str) -> str:
+    """Return what the names of wheels for this Python have, such as cp311."""
+    return call(python, "-c", "import sys; print('cp%d%d' % sys.version_info[:2])")
+
+
+def install(release: Path, python: str, work: Path) -> int:
+    """Install as printed, then serve an app and take the tour; 0 if all is within its limits."""
+    os.environ.update(PIP_NO_CACHE_DIR="1", CC="false")
+    began = time.monotonic()
+    lines = "\n".join(test_docs.shell(test_docs.section("releases.md", "## Install")))
+    lines = lines.replace("~", str(work)).replace("python3", python)
+    subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
+    test_docs.Terminal.python = str(work / "smartgw/bin/python")
+    test_docs.test_a_gateway_runs_as_the_readme_shows(Path(tempfile.mkdtemp(dir=work)))
+    seconds = time.monotonic() - began
+    demo = test_docs.Demo(Path(tempfile.mkdtemp(dir=work)))
+    try:
+        test_docs.test_the_tour_of_the_readme_works(demo)
+        print(demo.type("smartgw --version")[1], end="")
+        gateways = json.loads(demo.type("smartgw status --json")[1])["gateways"]
+        compiled = all(one["status"]["gateway"]["compiled"] for one in gateways)
+        join_with_plain_wheel(demo, release, python)
+    finally:
+        demo.stop()
+    serve_one_domain(Path(tempfile.mkdtemp(dir=work)))
+    (sdk,) = release.glob("smart_gateway_sdk-*.whl")
+    imports = "import smartgw_hosts.agent, smartgw_hosts.middleware, smartgw_hosts.write_guard"
+    call(environment(python, work / "sdk", sdk), "-I", "-c", imports)
+    kib = sdk.stat().st_size / 2**10
+    mib = max(wheel.stat().st_size for wheel in release.glob("*.whl")) / 2**20
+    print(
+        f"installed and an app served in {seconds:.0f} s, the tour and `smartgw proxy` work, "
+        f"compiled: {compiled}; SDK {kib:.0f} KiB, gateway {mib:.1f} MiB"
+    )
+    return int(
+        not compiled or seconds > MOST_SECONDS or kib >= MOST_SDK_KIB or mib >= MOST_GATEWAY_MIB
+    )
+
+
+def serve_one_domain(folder: Path) -> None:
+    """Type README's `smartgw proxy`, with a local name and free ports. Raises AssertionError."""
+    (line,) = test_docs.shell(test_docs.section("README.md", "## One app at one domain"))
+    line = line.replace("example.com", "localhost")
+    terminal = test_docs.Terminal(folder)
+    terminal.ports = {port: str(free_port()) for port in ("80", "443", "3000")}
+    try:
+        terminal.type("python3 -m http.server 3000 --bind 127.0.0.1 &")
+        terminal.type(f"{line} --http-port 80 --https-port 443 &")
+        terminal.succeed("curl --fail --insecure https://shop.localhost:443/")
+    finally:
+        terminal.stop()
+
+
+def join_with_plain_wheel(demo: test_docs.Demo, release: Path, python: str) -> None:
+    """Serve an app by a sidecar that has no extra. Raises AssertionError."""
+    (wheel,) = release.glob("smart_gateway-*-any.whl")
+    demo.python = str(environment(python, demo.folder / "plain", wheel))
+    assert f"{wheel}[gateway]" in demo.type("smartgw serve")[1]
+    demo.type("python3 -m http.server 3000 --bind 127.0.0.1 --directory plain &")
+    demo.type("smartgw host http://127.0.0.1:3000 --app mine &")
+    demo.succeed("curl --fail http://mine.smart-app.localhost:8080/")
+
+
+def repeat(release: Path, python: str, work: Path) -> int:
+    """Build once more; 0 if the files are the same, and a changed byte is noticed."""
+    os.umask(0o077)
+    again = build([python], None, work / "again")
+    first, second = hash_files(release, release), hash_files(again, again)
+    # The release may have more wheels.
+    built = second.keys() - {"SHA256SUMS", REPORT}
+    different = sorted(name for name in built if first.get(name) != second[name])
+    (wheel,) = again.glob(f"*-{tag(python)}-*.whl")
+    verify = (environment(python, work / "env", wheel), "-Im", "smartgw", "version", "--verify")
+    call(*verify)
+    noticed = 0
+    for pattern in ("smartgw/app.py", "*__mypyc*.so"):
+        (file,) = (work / "env/lib").rglob(pattern)
+        content = file.read_bytes()
+        file.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+        done = subprocess.run(verify, capture_output=True, text=True)
+        named = re.findall(r"^changed .*/(.+)", done.stdout, re.MULTILINE)
+        noticed += (done.returncode, named) == (1, [file.name])
+        file.write_bytes(content)
+    print(
+        f"{len(built)} files built twice, different: {different or 'none'}; "
+        f"{noticed} of 2 changed bytes noticed"
+    )
+    return int(bool(different) or noticed < 2)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run one of the two drills and print its figure."""
+    drills = {"install": install, "repeat": repeat}
+    parser = argparse.ArgumentParser("wheels", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("drill", choices=drills)
+    parser.add_argument("--release", type=Path, help="a folder of `./run release build`")
+    parser.add_argument("--python", default=sys.executable)
+    args = parser.parse_args(argv)
+    with tempfile.TemporaryDirectory() as folder:
+        release = args.release or build([args.python], None, Path(folder, "dist"))
+        (release / REPORT).touch()  # the gate has a check of its own
+        return drills[args.drill](release.resolve(), args.python, Path(folder))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,64 @@
+"""What a person sees: the demo page in a real browser, served through the gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.browser import Chromium
+from tests.support.demo_page import DemoHost, use
+from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.servers import free_port
+from tests.support.tls import write_certificate
+
+
+@pytest.fixture
+def demo_host(cluster: Cluster, gateway: Gateway) -> Iterator[DemoHost]:
+    """A verified host of the demo app."""
+    with DemoHost(cluster, cluster.new_host_id(), cluster.new_app("shop"), gateway) as host:
+        gateway.in_table()
+        yield host
+
+
+async def test_demo_page_in_a_browser(
+    gateway: Gateway, demo_host: DemoHost, chromium: Chromium
+) -> None:
+    """12.3: page, counter, server-sent events and WebSocket work in a browser, served by a verified
+    host.
+    """
+    url = f"http://{demo_host.app}.{BROWSER_DOMAIN}:{gateway.port}/"
+    async with chromium.page(url) as page:
+        await use(page, demo_host)
+
+
+async def test_demo_page_by_http2(
+    cluster: Cluster, gateway: Gateway, demo_host: DemoHost, tmp_path: Path
+) -> None:
+    """3.12, 9.4: the same over HTTPS, all of it on one connection by HTTP/2."""
+    port = free_port()
+    names = (BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
+    certs = {"files": [write_certificate(tmp_path, names=names)]}
+    browser = Chromium("--ignore-certificate-errors")
+    secure = cluster.gateway({"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs})
+    try:
+        wait_until(lambda: secure.state(demo_host.host_id) == "healthy")
+        secure.in_table()
+        with browser:
+            url = f"https://{demo_host.app}.{BROWSER_DOMAIN}:{port}/"
+            async with browser.page(url) as page:
+                await use(page, demo_host)
+                hop = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
+                assert await page.evaluate(hop) == "h2"
+    finally:
+        secure.stop()
+
+
+async def test_our_error_in_a_browser(gateway: Gateway, chromium: Chromium) -> None:
+    """3.10: a browser gets a small page that names the reason and the request id."""
+    url = f"http://nobody.{BROWSER_DOMAIN}:{gateway.port}/"
+    async with chromium.page(url) as page:
+        text = await page.until("document.body?.innerText")
+        assert "unknown_host" in text
+        assert await page.evaluate("document.contentType") == "text/html"

@@ -1,0 +1,151 @@
+"""Records of certificates that no gateway has written (contract 9.4)."""
+
+import json
+import re
+import ssl
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import pytest
+
+from smartgw.certificates.records import CertificateRecord, certificate_key, root_key
+from smartgw_certs.local import new_authority
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    BROWSER_DOMAIN,
+    Cluster,
+    Gateway,
+    seed_file,
+    wait_until,
+)
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+
+KEY = certificate_key(BASE_DOMAIN)
+
+
+@pytest.fixture(scope="module")
+def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Gateway]]:
+    """Two that sign their certificates themselves, by their ports for HTTPS."""
+    folder = tmp_path_factory.mktemp("records")
+    vault = {"key_file": str(seed_file(folder / "vault.seed", "vault"))}
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster("one", nats, enrolled=0)
+
+        def made(port: int) -> Gateway:
+            changes = {
+                "listen": {"https": [f"127.0.0.1:{port}"]},
+                "certs": {"authorities": ["local"]},
+                "vault": vault,
+                "state": {"dir": str(folder / str(port))},
+            }
+            return Gateway(cluster, changes)
+
+        both = {port: made(port) for port in (free_port(), free_port())}
+        cluster.start(*both.values())
+        yield both
+        cluster.stop()
+
+
+def listed(gateway: Gateway) -> dict[str, Any]:
+    """What it says of all certificates."""
+    status, body = gateway.internal("/api/v3/certificates")
+    assert status == 200, body
+    found: dict[str, Any] = json.loads(body)
+    return found
+
+
+def served(gateway: Gateway) -> bool:
+    """Whether each base domain has its certificate."""
+    states = {one["name"]: one["state"] for one in listed(gateway)["certificates"]}
+    return states == {BASE_DOMAIN: "valid", BROWSER_DOMAIN: "valid"}
+
+
+def ordered(gateways: Mapping[int, Gateway]) -> Counter[str]:
+    """How often each name was ordered, whichever gateway did."""
+    said = "".join(gateway.log() for gateway in gateways.values())
+    return Counter(re.findall(r"ordering that of (\S+)", said))
+
+
+def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int, Gateway]) -> None:
+    """9.2, 9.3: who needs the same certificate orders it once (traefik/traefik 2025, 8815). Names
+    that somebody tries, each longer than the last, have none (caddyserver/caddy 6188).
+    """
+    wait_until(lambda: all(map(served, gateways.values())))
+    before, tried = ordered(gateways), BASE_DOMAIN
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    def shown() -> set[bytes | None]:
+        found = set()
+        for port in gateways:
+            with TlsDownstream(("127.0.0.1", port), BROWSER_DOMAIN, context=context) as client:
+                found.add(client.socket.getpeercert(binary_form=True))
+        return found
+
+    (old,) = shown()
+    for _ in range(3):
+        tried = f"www.www.{tried}"
+        for port in gateways:
+            with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
+                TlsDownstream(("127.0.0.1", port), tried, context=context)
+    gateway = next(iter(gateways.values()))
+    assert gateway.internal(f"/api/v3/certificates/{BROWSER_DOMAIN}/renew", "POST")[0] < 300
+    wait_until(lambda: old not in shown() and all(map(served, gateways.values())))
+    assert len(shown()) == 1
+    assert ordered(gateways) - before == {BROWSER_DOMAIN: 1}
+
+
+def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gateway]) -> None:
+    """9.4, 9.9: what is no record of ours is ignored, now and after a restart, and the certificate
+    in whose place it stands is ordered anew; clients are told no root but the gateways' own.
+    """
+    gateway = next(iter(gateways.values()))
+    wait_until(lambda: served(gateway))
+    before = ordered(gateways)
+    foreign = new_authority("Foreign", "com", time.time()).root.decode()
+    written = {
+        "certificates.zz": b"{}",
+        certificate_key("a.example.com"): b'{"v":1,"names":[],"answers":[]}',
+        certificate_key(BROWSER_DOMAIN): b"{}",
+        root_key(BASE_DOMAIN): json.dumps({"v": 1, "key": "", "root": foreign}).encode(),
+    }
+    for key, value in written.items():
+        gateway.cluster.bus.publish(f"$KV.smartgw-certs.{key}", value)
+    wait_until(lambda: ordered(gateways) > before and served(gateway))
+    assert listed(gateway)["roots"].keys() == {BROWSER_DOMAIN}
+    gateway.terminate()
+    gateway.start()
+    wait_until(lambda: served(gateway))
+
+
+GOOD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"names": []},
+        {"names": ["other.example.com"]},
+        {"names": BASE_DOMAIN},
+        {"answers": [["token"]]},
+        {"answers": [1]},
+        {"not_after": "1"},
+        {"not_before": 1 << 60},
+        {"failures": -9},
+        {"wanted": 1},
+        {"key": "A" * 6_000},
+        {"window": [1]},
+        {"lately": ["1"]},
+        {"more": 1},
+        {"v": 2},
+    ],
+    ids=str,
+)
+def test_a_record_of_another_form_is_refused(change: dict[str, Any]) -> None:
+    """9.4: whoever reads one has to reckon with a ValueError alone."""
+    assert CertificateRecord.decode(KEY, json.dumps(GOOD).encode()).names == (BASE_DOMAIN,)
+    with pytest.raises(ValueError, match=r"\w"):
+        CertificateRecord.decode(KEY, json.dumps(GOOD | change).encode())

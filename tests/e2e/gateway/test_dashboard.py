@@ -1,0 +1,246 @@
+"""The operators' page in a real browser, as somebody on call opens it."""
+
+import signal
+import subprocess
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.browser import Chromium, Page
+from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.programs import run
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import tunnelled
+
+VIEWS = (
+    "now",
+    "apps",
+    "hosts",
+    "clusters",
+    "names",
+    "names/certificates",
+    "names/zones",
+    "changes",
+)
+HEADING = "document.querySelector('main h2')?.textContent"
+MAIN = "document.querySelector('main')"
+FOCUS = "document.activeElement"
+UPDATES = """
+const ask = fetch;
+let left = 100;
+globalThis.fetch = async (path, options) => {
+  const stream = (await ask(path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
+  const { value } = await stream.read();
+  const event = JSON.parse(value.slice(6));
+  const rows = Object.values(event.answers).find(answer => answer.hosts).hosts;
+  const body = new ReadableStream({
+    async pull(controller) {
+      await new Promise(done => setTimeout(done, 10));
+      rows.push(rows.shift());
+      const text = `data: ${JSON.stringify(event)}\\n\\n`;
+      if (left-- > 0) controller.enqueue(new TextEncoder().encode(text));
+      else document.title = "over";
+    },
+  });
+  return new Response(body);
+};
+document.dispatchEvent(new Event("visibilitychange"));
+"""
+"""Has the page draw its hosts 100 times, each time in another order."""
+HIDE = """
+const ask = fetch, streams = [];
+globalThis.fetch = (path, options) => {
+  streams.push(options.signal);
+  return ask(path, options);
+};
+document.dispatchEvent(new Event("visibilitychange"));
+Object.defineProperty(document, "hidden", { value: true });
+document.dispatchEvent(new Event("visibilitychange"));
+streams.map(signal => signal.aborted);
+"""
+"""Has the page follow the gateway anew, then hides it. Says which streams have ended."""
+
+
+def link_to(gateway: Gateway, *options: str) -> str:
+    """Return what `smartgw page` prints."""
+    address = f"127.0.0.1:{gateway.internal_port}"
+    return run("page", "--endpoint", address, *options)[1].strip()
+
+
+@asynccontextmanager
+async def signed_in(chromium: Chromium, gateway: Gateway, *options: str) -> AsyncIterator[Page]:
+    """Open the page by its link."""
+    async with chromium.page("about:blank") as page:
+        await page.command("Page.navigate", url=link_to(gateway, *options))
+        await page.until("!!document.querySelector('#chart canvas')")
+        yield page
+
+
+async def test_the_page_shows_what_is_wrong(
+    cluster: Cluster, chromium: Chromium, tmp_path: Path
+) -> None:
+    """17.13, 17.16, 17.19: the cause and the next step; how old that is while the gateway does not
+    answer; whoever is signed in stays so while it restarts.
+    """
+    with Gateway(cluster, {"state": {"dir": str(tmp_path / "state")}}) as gateway:
+        text = gateway.config.read_text()
+        gateway.config.write_text(f"{text}\n[nonsense]\n")
+        gateway.signal(signal.SIGHUP)
+        wait_until(lambda: "config_rejected" in gateway.problems())
+        async with signed_in(chromium, gateway) as page:
+            assert "#code=" not in await page.evaluate("location.href")
+            problem = await page.until("document.querySelector('.warning')?.innerText")
+            assert "nonsense: is no setting" in problem
+            assert "Next: Correct the file" in problem
+            # 17.17: a sign and a word, not only a colour (Kubernetes dashboard 7132).
+            assert problem.split()[:2] == ["▲", "warning"]
+            gateway.config.write_text(text)
+            gateway.kill()
+            stale = "document.querySelector('.stale')?.innerText"
+            assert "does not answer" in await page.until(f"{stale}?.endsWith('s ago.') && {stale}")
+            gateway.start()
+            await page.until(f"{HEADING} == 'Nothing is wrong.'")
+            assert await page.evaluate(stale) is None
+        async with chromium.page(f"http://127.0.0.1:{gateway.internal_port}/") as another:
+            await another.until(f"{HEADING}?.includes('not signed in')")
+
+
+async def test_everybody_can_use_the_page(
+    gateway: Gateway, make_host: MakeHost, chromium: Chromium, tmp_path: Path
+) -> None:
+    """17.13, 17.15: WCAG 2.2 AA as far as axe-core sees it, on a phone, in light and dark; and all
+    of it by the keyboard.
+    """
+    axe = _axe(tmp_path)
+    host = make_host()
+    wait_until(lambda: gateway.state(host.host_id) == "healthy")
+    details = f"apps/{host.app}", f"hosts/{host.host_id}", f"find/{host.hostname}"
+    async with signed_in(chromium, gateway) as page:
+        await page.evaluate(f"{axe}; 0")
+        size = {"width": 360, "height": 800, "deviceScaleFactor": 1, "mobile": True}
+        await page.command("Emulation.setDeviceMetricsOverride", **size)
+        for scheme in ("light", "dark"):
+            preferred = [{"name": "prefers-color-scheme", "value": scheme}]
+            await page.command("Emulation.setEmulatedMedia", features=preferred)
+            for view in (*VIEWS, *details):
+                await page.evaluate(f"location.hash = {view!r}")
+                await page.until("!document.querySelector('main').innerText.includes('Loading.')")
+                found = "axe.run().then(found => found.violations.map(one => one.id))"
+                assert await page.evaluate(found) == [], (scheme, view)
+                assert await page.evaluate("document.documentElement.scrollWidth") == 360, view
+        await page.press("3")
+        await page.until(f"{HEADING} == 'Hosts' && !!document.querySelector('#filter')")
+        await page.press("f", *host.host_id)
+        await page.until(f"location.hash.endsWith('match={host.host_id}')")
+        await page.press("Tab", "Tab", "Enter")
+        await page.until("document.querySelector('th').ariaSort == 'descending'")
+        await page.press("/", *host.hostname, "Enter")
+        await page.until("document.body.innerText.includes('A host of this cluster answers')")
+        await page.press("Tab", "?")
+        assert await page.evaluate("document.querySelector('#keys').open")
+        await page.press("Escape")
+        assert not await page.evaluate("document.querySelector('#keys').open")
+        assert await page.errors() == []
+
+
+async def test_an_update_takes_nothing_away(
+    gateway: Gateway, make_host: MakeHost, chromium: Chromium
+) -> None:
+    """17.13: neither the focus nor the place nor what was typed, in 100 updates."""
+    hosts = [make_host() for _ in range(4)]
+    wait_until(lambda: {gateway.state(host.host_id) for host in hosts} == {"healthy"})
+    async with signed_in(chromium, gateway) as page:
+        await page.evaluate("location.hash = 'hosts'")
+        row = f"document.querySelector('a[href=\"#hosts/{hosts[1].host_id}\"]')"
+        await page.until(f"!!{row}")
+        await page.evaluate(f"{row}.focus(); scrollTo(0, 40)")
+        place = await page.evaluate("scrollY")
+        await page.evaluate(UPDATES)
+        await page.until("document.title == 'over'")
+        assert await page.evaluate(f"{FOCUS} == {row}")
+        assert await page.evaluate("scrollY") == place
+
+
+async def test_buttons_say_what_would_happen(
+    gateway: Gateway, make_host: MakeHost, chromium: Chromium
+) -> None:
+    """17.19: with `--write`, and they ask once."""
+    host = make_host()
+    wait_until(lambda: gateway.state(host.host_id) == "healthy")
+    async with signed_in(chromium, gateway, "--write") as page:
+        await page.evaluate(f"location.hash = 'hosts/{host.host_id}'")
+        button = "document.querySelector('dl button')"
+        assert await page.until(f"{button}?.textContent") == f"Drain {host.host_id}"
+        await page.evaluate(f"{button}.click()")
+        effect = await page.evaluate("document.querySelector('#effect').textContent")
+        assert "no new callers" in effect
+        assert gateway.state(host.host_id) == "healthy"
+        await page.evaluate("document.querySelector('#do').click()")
+        assert await page.until(f"{button}?.textContent == 'Use {host.host_id}'")
+        assert gateway.state(host.host_id) == "drained"
+
+
+async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> None:
+    """17.15: where an app's requests go, how a host is reached, and who changed what."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        gateway = cluster.gateway({"state": {"bucket": BUCKET}})
+        with tunnelled(cluster, gateway) as host:
+            path = f"/api/v3/apps/{host.app}"
+            rules = {"routes": [{"name": "beta", "match": [{"cookies": {"beta": "1"}}]}]}
+            assert gateway.internal(path, "PUT", {"limit": 60})[0] == 201
+            assert gateway.internal(f"{path}/rules", "PUT", rules)[0] == 201
+            async with signed_in(chromium, gateway) as page:
+                for view, text in (
+                    (f"apps/{host.app}", "cookie:beta=1"),
+                    (f"hosts/{host.host_id}", "dials in, 2 tunnels"),
+                    ("changes/audit", "rules.create"),
+                ):
+                    await page.evaluate(f"location.hash = {view!r}")
+                    await page.until(f"{MAIN}.innerText.includes({text!r})")
+                # The oldest one is the last.
+                await page.evaluate("[...document.querySelectorAll('main th a')].pop().click()")
+                await page.until(f"{HEADING} == 'app.create of {host.app}'")
+                await page.until(f"{MAIN}.innerText.includes('limit')")
+                # 17.16: a tab that nobody sees asks for nothing (linkerd2 3773), and holds none
+                # of the browser's six connections (freenet-core 5213).
+                assert await page.evaluate(HIDE) == [True]
+                assert await page.errors() == []
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+async def test_more_windows_than_the_browser_has_connections(
+    cluster: Cluster, chromium: Chromium
+) -> None:
+    """17.16: eight visible windows open, and each learns of a problem (freenet-core 5213)."""
+    with Gateway(cluster) as gateway:
+        async with AsyncExitStack() as stack:
+            pages = []
+            for _ in range(8):
+                page = await stack.enter_async_context(signed_in(chromium, gateway))
+                await page.command("Emulation.setFocusEmulationEnabled", enabled=True)
+                pages.append(page)
+            gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
+            gateway.signal(signal.SIGHUP)
+            for page in pages:
+                await page.until(f"{MAIN}.innerText.includes('nonsense: is no setting')")
+                await page.command("Page.navigate", url="about:blank")
+
+
+def _axe(folder: Path) -> str:
+    """Return the source of axe-core; the test is skipped where npm cannot fetch it."""
+    command = ["npm", "pack", "--silent", "axe-core@4.14.1", "--pack-destination", str(folder)]
+    try:
+        subprocess.run(command, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        pytest.skip(f"npm cannot fetch axe-core: {error}")
+    with tarfile.open(next(folder.glob("axe-core-*.tgz"))) as archive:
+        file = archive.extractfile("package/axe.min.js")
+        assert file is not None
+        return file.read().decode()

@@ -1,0 +1,100 @@
+"""Clients of other makers over HTTPS: each speaks the version that it wants (contract 3.12)."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.gateway import Cluster, Host
+from tests.support.servers import PATIENCE, free_port
+from tests.support.tls import authority, trusting, write_certificate
+
+NODE = """
+const http2 = require("http2"), fs = require("fs");
+const [url, ca, count] = process.argv.slice(1);
+const client = http2.connect(url, { ca: fs.readFileSync(ca) });
+const body = Buffer.alloc(20000, "x");
+let left = Number(count), good = 0;
+// Before these came it would open them all at once, and have some refused.
+client.once("remoteSettings", () => {
+  for (let n = 0; n < count; n++) {
+    const stream = client.request({ ":path": "/" + n, ":method": "POST" });
+    stream.on("response", (fields) => { good += fields[":status"] === 200; });
+    stream.on("close", () => { if (!--left) { console.log(good); client.close(); } });
+    stream.resume();
+    stream.end(body);
+  }
+});
+"""
+
+
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
+    """The URL of an app, and the certificate of who signed for it."""
+    folder = tmp_path_factory.mktemp("clients")
+    port = free_port()
+    certs = {"files": [write_certificate(folder)]}
+    gateway = cluster.gateway({"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs})
+    host: Host = cluster.host()
+    root = folder / "root.pem"
+    root.write_bytes(authority().root)
+    yield f"https://{host.hostname}:{port}", root
+    host.stop()
+    gateway.stop()
+
+
+@pytest.mark.needs("curl")
+def test_curl(site: tuple[str, Path]) -> None:
+    """3.12: curl by both versions, with an upload of unknown length."""
+    url, root = site
+    where = url.removeprefix("https://") + ":127.0.0.1"
+    for option, version in (("--http2", "2"), ("--http1.1", "1.1")):
+        done = subprocess.run(
+            [
+                *("curl", "-sS", option, "--cacert", str(root), "--resolve", where),
+                *("-T", "-", "-w", "\n%{http_version}", f"{url}/a"),
+            ],
+            input=bytes(3_000_000),
+            capture_output=True,
+            timeout=PATIENCE,
+        )
+        body, _, said = done.stdout.decode().rpartition("\n")
+        assert (said, done.stderr) == (version, b"")
+        assert json.loads(body)["body"] == 3_000_000
+
+
+def test_httpx(site: tuple[str, Path]) -> None:
+    """3.12: Python's httpx, many requests at once on one connection."""
+    url, _ = site
+    port = int(url.rpartition(":")[2])
+    hostname = url.removeprefix("https://").partition(":")[0]
+    with httpx.Client(http2=True, verify=trusting()) as client:
+        answers = [
+            client.get(
+                f"https://127.0.0.1:{port}/{number}",
+                headers={"Host": f"{hostname}:{port}"},
+                extensions={"sni_hostname": hostname},
+            )
+            for number in range(20)
+        ]
+    assert {(answer.status_code, answer.http_version) for answer in answers} == {(200, "HTTP/2")}
+
+
+@pytest.mark.needs("node")
+def test_node(site: tuple[str, Path]) -> None:
+    """3.12: Node, 300 uploads at once on one connection, more than there are streams."""
+    url, root = site
+    hosts = 'require("dns").lookup = (n, o, done) => done(null, o.all ? [{address: "127.0.0.1", '
+    hosts += 'family: 4}] : "127.0.0.1", 4);'
+    done = subprocess.run(
+        ["node", "-e", hosts + NODE, url, str(root), "300"],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    assert (done.stdout, done.stderr) == ("300\n", "")

@@ -1,0 +1,245 @@
+"""Hosts, bus and store by name, while the DNS answers, falls silent, or is made to wait.
+
+The gateway runs in a mount namespace of its own, where a name server of the test is the system's.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import dns.message
+import dns.rdatatype
+import dns.rrset
+import pytest
+
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.gateway import Cluster, Gateway, Host, wait_until
+from tests.support.servers import Valkey
+
+_IN_NAMESPACE = ("unshare", "--mount", "sh", "-c")
+_MOUNT = 'mount --bind "$0" /etc/resolv.conf'
+
+
+class NamedGateway(Gateway):
+    """A gateway whose system asks `resolver`."""
+
+    resolver: Path
+    store: Valkey
+
+    def command(self) -> list[str]:
+        script = f'{_MOUNT} && exec "$@"'
+        return [*_IN_NAMESPACE, script, str(self.resolver), *super().command()]
+
+
+WRONG = {"elsewhere": "127.0.0.99", "foreign": "192.0.2.1"}
+"""Where nobody listens, and where no host may be."""
+
+
+class Dns:
+    """Every name is at 127.0.0.1, but nobody hears of those that begin with `lost`.
+
+    While it is `away`, there is no `missing.test`, those of `WRONG` are there, and nobody hears of
+    any other.
+    """
+
+    def __init__(self) -> None:
+        self.away = threading.Event()
+        # The system asks port 53 only, so each process of the suite has an address of its own.
+        pid = os.getpid()
+        self._server = Resolver(self._answer, (f"127.53.{pid >> 8 & 255}.{pid & 255}", 53))
+        self.address = self._server.address[0]
+        self.close = self._server.close
+
+    def asked(self, name: str) -> int:
+        """How often somebody has asked for a name."""
+        return sum(question.startswith(f"{name}.") for question in self._server.asked)
+
+    def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
+        question = query.question[0]
+        label = question.name.labels[0].decode()
+        if self.away.is_set() and label == "missing":
+            return missing(query)
+        if label.startswith("lost") or (self.away.is_set() and label not in WRONG):
+            return None
+        address = WRONG[label] if self.away.is_set() else "127.0.0.1"
+        answer = dns.message.make_response(query)
+        if question.rdtype == dns.rdatatype.A:
+            answer.answer.append(dns.rrset.from_text(question.name, 1, "IN", "A", address))
+        return answer
+
+
+@pytest.fixture(scope="module")
+def resolv_conf(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What the gateway sees as /etc/resolv.conf."""
+    path = tmp_path_factory.mktemp("dns") / "resolv.conf"
+    path.touch()
+    tried = subprocess.run([*_IN_NAMESPACE, _MOUNT, str(path)], capture_output=True)
+    if os.getuid() != 0 or tried.returncode:
+        pytest.skip("needs root and a mount namespace: the system asks port 53 only")
+    return path
+
+
+@pytest.fixture(scope="module")
+def name_server(resolv_conf: Path) -> Iterator[Dns]:
+    served = Dns()
+    resolv_conf.write_text(f"nameserver {served.address}\n")
+    yield served
+    served.close()
+
+
+@pytest.fixture(
+    scope="module",
+    params=[1, 2],
+    ids=["one process", "workers"],
+)
+def gateway(
+    request: pytest.FixtureRequest,
+    name_server: Dns,
+    resolv_conf: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[NamedGateway]:
+    cluster = Cluster()
+    with Valkey() as store:
+        changes = {
+            "state": {"dir": str(tmp_path_factory.mktemp("state")), "bucket": ""},
+            "discovery": {"reverify": 1.0},
+            "processes": {"workers": request.param},
+            "bus": {"servers": [f"nats://bus.test:{cluster.nats.port}"]},
+            "store": {"servers": [f"valkey://store.test:{store.port}"]},
+        }
+        made = NamedGateway(cluster, changes)
+        made.resolver, made.store = resolv_conf, store
+        try:
+            made.start()
+            cluster.gateways.append(made)
+            yield made
+        finally:
+            cluster.stop()
+
+
+def _named(gateway: Gateway, name: str) -> Host:
+    """Return a healthy host that has this name."""
+    host = gateway.cluster.host(wait=False)
+    host.address = host.address.replace("127.0.0.1", name)
+    host.publish()
+    gateway.cluster.wait_healthy(host)
+    return host
+
+
+def _serves(gateway: Gateway, host: Host) -> bool:
+    try:
+        return gateway.ask(host.hostname).status == 200
+    except ConnectionRefusedError:
+        return False
+
+
+def _metric(gateway: Gateway, name: str) -> int:
+    status, body = gateway.internal("/metrics")
+    assert status == 200
+    lines = [line for line in body.decode().splitlines() if line.startswith(f"{name} ")]
+    return int(lines[0].split()[1])
+
+
+def _proofs(gateway: Gateway) -> int:
+    return _metric(gateway, "smartgw_proofs_total")
+
+
+def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server: Dns) -> None:
+    """2.5: hosts that are verified again and again serve by the addresses that were known."""
+    hosts = {name: _named(gateway, f"{name}.test") for name in ("silent", "missing", *WRONG)}
+    seen = Counter[tuple[str, int]]()
+    name_server.away.set()
+    try:
+        asked, proofs = {name: name_server.asked(name) for name in hosts}, _proofs(gateway)
+        while _proofs(gateway) < proofs + 3 * len(hosts):
+            for name, host in hosts.items():
+                answer = gateway.ask(host.hostname, "/", "GET", "Connection: close")
+                seen[name, answer.status] += 1
+            if any(name_server.asked(name) == asked[name] for name in hosts):
+                proofs = _proofs(gateway)  # not all that was known is old yet
+    finally:
+        name_server.away.clear()
+        for host in hosts.values():
+            host.stop()
+    assert set(seen) == {(name, 200) for name in hosts}
+
+
+def test_ever_new_names_of_one_host_cost_the_others_nothing(gateway: NamedGateway) -> None:
+    """1.4, 2.5: nobody resolves them, and who is announced by name comes and stays all the same."""
+    host = _named(gateway, "stays.test")
+    greedy = gateway.cluster.host(wait=False)
+    over = threading.Event()
+
+    def announce() -> None:
+        number = 0
+        while not over.wait(0.02):
+            number += 1
+            greedy.address = f"http://lost{number}.test:80"
+            greedy.publish()
+
+    announcing = threading.Thread(target=announce)
+    announcing.start()
+    seen = Counter[int]()
+    try:
+        proofs = _proofs(gateway)
+        while _proofs(gateway) < proofs + 10:
+            seen[gateway.ask(host.hostname, "/", "GET", "Connection: close").status] += 1
+        new = _named(gateway, "new.test")
+        assert gateway.ask(new.hostname).status == 200
+    finally:
+        over.set()
+        announcing.join()
+        greedy.stop()
+    assert set(seen) == {200}
+
+
+def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
+    gateway: NamedGateway, name_server: Dns
+) -> None:
+    """2.5, 11.2: it kept the addresses with its last good hosts; the bus has a name, too."""
+    host = _named(gateway, "kept.test")
+    folder = Path(gateway.config.read_text().partition('dir = "')[2].partition('"')[0])
+    wait_until(
+        lambda: any(b"kept.test" in file.read_bytes() for file in folder.glob("snapshot")),
+        what="a snapshot",
+    )
+    name_server.away.set()
+    try:
+        gateway.kill()
+        gateway.start()
+        assert _metric(gateway, "smartgw_bus_connected") == 0
+        # It accepts clients a moment later: when it has looked for its store, in vain.
+        wait_until(partial(_serves, gateway, host), what="an answer")
+    finally:
+        name_server.away.clear()
+    wait_until(lambda: _metric(gateway, "smartgw_bus_connected") == 1, what="the bus")
+
+
+# The last one: the hosts of a cluster do not come back to its bus.
+def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
+    gateway: NamedGateway, name_server: Dns
+) -> None:
+    """1.7, 6.6: both are restarted, and their names cannot be resolved meanwhile."""
+
+    def wait_for(name: str, *, above: bool) -> None:
+        wait_until(lambda: (_metric(gateway, name) > 0) == above, what=f"{name}, {above=}")
+
+    wait_for("smartgw_store_away", above=False)
+    name_server.away.set()
+    try:
+        gateway.cluster.nats.kill()
+        wait_for("smartgw_bus_connected", above=False)
+        gateway.cluster.nats.start()
+        wait_for("smartgw_bus_connected", above=True)
+        gateway.store.kill()
+        wait_for("smartgw_store_away", above=True)
+        gateway.store.start()
+        wait_for("smartgw_store_away", above=False)
+    finally:
+        name_server.away.clear()

@@ -1,0 +1,118 @@
+"""The compiled data path: used when it fits the source, left aside when not, and never silently."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from smartgw import native
+from smartgw.installation import compiler
+from tests.support.gateway import Cluster
+
+needs_compiler = pytest.mark.needs("cc")
+# Compiling takes over a minute, unless `smartgw compile` has already run, as it has in CI.
+needs_compiled = needs_compiler if native.place().is_dir() else pytest.mark.slow
+
+
+def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        env={**os.environ, **env},
+    )
+
+
+@pytest.mark.parametrize("variable", ["CC", "LDFLAGS"])
+def test_a_variable_with_an_open_quote_is_named(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """12.6: before any work, and without a traceback."""
+    monkeypatch.setenv(variable, "-DNAME=it's")
+    with pytest.raises(compiler.CompileError, match=f"{variable} cannot be read"):
+        compiler.build(tmp_path / "out")
+
+
+def test_every_module_that_is_compiled_is_there() -> None:
+    """12.6: what `smartgw compile` translates are modules of the project, each found once."""
+    missing = [str(path) for path in native.sources().values() if not path.is_file()]
+    assert not missing
+    assert len(set(native.MODULES)) == len(native.MODULES)
+
+
+def test_a_change_of_the_source_leaves_what_was_compiled_aside(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """12.6: compiled code is used only if it was made from the source that lies here."""
+    before = native.place()
+    changed = tmp_path / "proxy.py"
+    changed.write_text("# another text\n")
+    sources = {**native.sources(), "smartgw.proxy.proxy": changed}
+    monkeypatch.setattr(native, "sources", lambda: sources)
+    assert native.place() != before
+    assert not native.install()
+
+
+@needs_compiled
+@needs_compiler
+def test_the_compiled_data_path_is_made_and_used() -> None:
+    """12.6: `smartgw compile` makes what a gateway then runs, each module of it."""
+    made = _run("-m", "smartgw", "compile")
+    assert made.returncode == 0, made.stderr
+    script = (
+        "from smartgw import native; assert native.install()\n"
+        "import importlib\n"
+        "for name in native.MODULES: print(importlib.import_module(name).__file__)"
+    )
+    files = _run("-c", script)
+    assert files.returncode == 0, files.stderr
+    assert len(files.stdout.splitlines()) == len(native.MODULES)
+    assert all(line.endswith(".so") for line in files.stdout.splitlines())
+
+
+_TO_A_WORKER = """
+from smartgw import native; assert native.install()
+from smartgw.callers.keys import ApiKey
+from smartgw.callers.terms import read_budget, read_terms
+from smartgw.processes.messages import Frames, encode
+from smartgw.routing.policy import AppPolicy
+
+callers = [{"issuer": "staff", "role": "reader"}]
+catalogue = {"models": {"small": [{"id": "one", "app": "shop"}]}}
+sent = {
+    "policy": AppPolicy(terms=read_terms({"callers": callers, "catalogue": catalogue})),
+    "key": ApiKey("key", "digest", (), budget=read_budget({"day": 5})),
+}
+assert Frames().feed(encode(sent)) == [sent]
+"""
+
+
+@needs_compiled
+@needs_compiler
+def test_terms_and_budgets_reach_a_compiled_worker() -> None:
+    """12.6, 14.1: `pickle` alone cannot restore an object of a compiled class that is frozen."""
+    assert _run("-m", "smartgw", "compile").returncode == 0
+    done = _run("-c", _TO_A_WORKER)
+    assert done.returncode == 0, done.stderr
+
+
+@needs_compiled
+@needs_compiler
+@pytest.mark.parametrize(("switch", "compiled"), [("", True), ("off", False)])
+def test_status_tells_whether_it_is_compiled(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, switch: str, compiled: bool
+) -> None:
+    """11.3: an operator sees which of the two runs; SMARTGW_NATIVE=off runs the Python."""
+    monkeypatch.setenv("SMARTGW_NATIVE", switch)
+    assert _run("-m", "smartgw", "compile").returncode == 0
+    gateway = cluster.gateway()
+    try:
+        endpoint = f"127.0.0.1:{gateway.internal_port}"
+        status = _run("-m", "smartgw", "status", "--json", "--endpoint", endpoint)
+        assert json.loads(status.stdout)["gateways"][0]["status"]["gateway"]["compiled"] is compiled
+    finally:
+        gateway.stop()

@@ -1,0 +1,156 @@
+"""No stranger can stop a gateway by input that costs more work than its size.
+
+The table is tests/support/fuzzing/costly_inputs.py, what is too much
+tests/support/fuzzing/cost.py's to say. `./run prove slow-table` measures each field with each
+value, `./run prove slow-inputs` looks for further ones.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.callers.key_set import parse_keys
+from smartgw.callers.tokens import key_set
+from smartgw.proxy.log_line import Formatter
+from smartgw_hosts.http.chunked import ChunkedBody
+from smartgw_hosts.http.heads import Bounds
+from tests.support.access_log import entry
+from tests.support.fuzzing import cost as work
+from tests.support.fuzzing import costly_inputs as work_inputs
+from tests.support.fuzzing.cost import Meter, Site
+from tests.support.fuzzing.costly_inputs import HARDEST, MESSAGE_BYTES, RECORD_BYTES, Input
+from tests.support.gateway import Cluster, identity_of
+
+ROOM = 3
+"""How many times the bound something may cost here, where other tests disturb what is measured;
+`./run prove slow-table` holds the bound itself."""
+
+
+@pytest.fixture(scope="module")
+def site(cluster: Cluster) -> Iterator[Site]:
+    """A gateway with an app, to be measured."""
+    made = Site(cluster)
+    yield made
+    made.stop()
+
+
+@pytest.fixture(scope="module")
+def plain(site: Site) -> float:
+    """Seconds of CPU that a plain request costs."""
+    return site.plain()
+
+
+def faults(meter: Meter, inputs: Iterable[Input], plain: float) -> list[str]:
+    """What of these inputs costs too much."""
+    found = [finding.fault(ROOM * plain) for finding in work.look_at_all(meter, inputs, plain)]
+    assert len(found) > 5
+    return [fault for fault in found if fault]
+
+
+def test_no_connection_waits_for_a_larger_table_of_descriptors(site: Site) -> None:
+    """9.4: the kernel would hold up all requests, several times at the start of a flood."""
+    status = Path(f"/proc/{site.gateway.pid}/status").read_text()
+    assert int(status.partition("FDSize:")[2].split()[0]) >= 1_024
+
+
+def test_requests(site: Site, plain: float) -> None:
+    """3.11: no target, field or body costs more than 45 plain requests, nor more than its bytes."""
+    assert faults(work.Asked(site), work_inputs.requests(HARDEST), plain) == []
+
+
+def test_cookies_of_apps_that_keep_their_callers(plain: float) -> None:
+    """3.7: nor a field of thousands of cookies, where one of them counts."""
+    assert faults(work.kept_callers(), work_inputs.COOKIES, plain) == []
+
+
+def test_answers_of_hosts(site: Site, plain: float) -> None:
+    """3.5: nor does any field that a hostile host answers."""
+    assert faults(work.Answered(site), work_inputs.answers(HARDEST), plain) == []
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+def test_packets(plain: float, tcp: bool) -> None:
+    """8.4: nor a DNS packet, whatever stands in it."""
+    assert faults(work.packets(tcp=tcp), work_inputs.PACKETS, plain) == []
+
+
+@pytest.mark.parametrize("apps", [(), ("*",), work_inputs.PATTERNS])
+def test_messages_of_hosts(plain: float, apps: tuple[str, ...]) -> None:
+    """1.4: nor a message on the bus, however many apps and patterns there are."""
+    inputs = (
+        *work_inputs.in_json(work.description, MESSAGE_BYTES),
+        *work_inputs.apps(work.description, MESSAGE_BYTES),
+    )
+    assert faults(work.signed_messages(*apps), inputs, plain) == []
+
+
+def test_records_of_apps(plain: float) -> None:
+    """3.2: nor a record of an app, whoever wrote it into the store."""
+    inputs = (
+        *work_inputs.in_json(work.app_record, RECORD_BYTES),
+        *work_inputs.names(work.app_record, RECORD_BYTES),
+    )
+    assert faults(work.records(work.APP_KEY), inputs, plain) == []
+
+
+def test_records_of_enrolments(plain: float) -> None:
+    """1.4: nor one of an enrolment."""
+    inputs = (
+        *work_inputs.in_json(work.enrolment_record, RECORD_BYTES),
+        *work_inputs.apps(work.enrolment_record, RECORD_BYTES),
+    )
+    assert faults(work.records(work.ENROLMENT_KEY), inputs, plain) == []
+
+
+def test_credentials(plain: float) -> None:
+    """10.2: nor a token that nobody has signed."""
+    keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
+    assert faults(work.tokens(keys), work_inputs.TOKENS, plain) == []
+
+
+@pytest.mark.parametrize("unit", work_inputs.UNITS.values(), ids=work_inputs.UNITS)
+def test_a_line_of_the_log_is_about_as_long_as_its_request(unit: bytes) -> None:
+    """11.3: a request fills the disk by no more than twice what it was, and what all lines have."""
+    target, agent = work_inputs.filled(unit, 8_000), work_inputs.filled(unit, 1_000)
+    line, failed = Formatter().lines([entry(target=target, user_agent=agent)], 0.0)
+    assert not failed
+    assert len(line) <= 2 * (len(target) + len(agent)) + 600
+    assert target.startswith(json.loads(line)["target"].removesuffix("...").encode("latin-1"))
+
+
+def pieces(size: int) -> float:
+    """Seconds of CPU for trailers of so many bytes that come one by one."""
+    data = b"0\r\na: " + b"x" * size
+
+    def feed(_: bytes) -> None:
+        body = ChunkedBody(Bounds())
+        for place in range(len(data)):
+            body.feed(data[place : place + 1])
+
+    return min(work.Called(feed).cost(data, 1) for _ in range(3))
+
+
+def test_a_message_in_small_pieces() -> None:
+    """3.11: however small the pieces are that it comes in, what came before is not read again."""
+    assert pieces(16_000) <= 2 * 8 * pieces(2_000)
+
+
+def test_a_head_in_small_pieces(site: Site) -> None:
+    """3.11: the same for a head, which costs what so many reads cost: ten times as many cost ten
+    times as much, or a little more, for the system hands over several at once where it can.
+    """
+
+    def cost(size: int) -> float:
+        head = work_inputs.request(work_inputs.NOBODY, b"/", b"a: " + b"x" * size)
+        before = site.used()
+        with site.gateway.downstream(timeout=60) as client:
+            for place in range(len(head)):
+                client.send(head[place : place + 1])
+            assert client.answer().status == 404
+        return site.used() - before
+
+    assert min(cost(15_000) for _ in range(3)) <= 2 * 10 * max(cost(1_500) for _ in range(3))

@@ -1,0 +1,187 @@
+"""`smartgw proxy`: from nothing to a site with HTTPS, by pebble (contract 17.32)."""
+
+import contextlib
+import os
+import shlex
+import signal
+import socket
+import ssl
+import subprocess
+import tomllib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import dns.message
+import dns.rdatatype
+import dns.rrset
+import pytest
+
+from smartgw.cli.proxy_files import plan_site
+from tests.support.certs.pebble import Pebble
+from tests.support.demo import is_open
+from tests.support.dns.resolvers import Resolver
+from tests.support.gateway import wait_until
+from tests.support.programs import SMARTGW, Program, run
+from tests.support.servers import PATIENCE, free_port
+from tests.support.tls import TlsDownstream
+from tests.support.upstreams import Upstream, serve
+
+NAME = "shop.example.com"
+
+
+def _here(query: dns.message.Message) -> dns.message.Message:
+    """Answer that every name is this machine."""
+    answer = dns.message.make_response(query, recursion_available=True)
+    asked = query.question[0]
+    if asked.rdtype == dns.rdatatype.A:
+        answer.answer.append(dns.rrset.from_text(asked.name, 60, "IN", "A", "127.0.0.1"))
+    return answer
+
+
+class Machine:
+    """One with an app, a domain and nothing else."""
+
+    def __init__(self) -> None:
+        self.http, self.https = free_port(), free_port()
+        self.resolver = Resolver(_here)
+        self.pebble = Pebble(dns_port=self.resolver.address[1])
+        self.pebble.look_at(self.http)
+        self.pebble.start()
+        self.app = Upstream(serve)
+
+    def proxy(self, folder: Path, *options: str) -> contextlib.AbstractContextManager[Program]:
+        """Run the command; `folder` is where it may have temporary files."""
+        authority = ["--authority", self.pebble.directory]
+        authority += ["--authority-ca", str(self.pebble.ca_file)]
+        ports = ["--http-port", str(self.http), "--https-port", str(self.https)]
+        site = [*SMARTGW, "proxy", "--from", NAME, "--to", self.app.address]
+        return self.run([*site, *ports, *authority, *options], folder)
+
+    @contextlib.contextmanager
+    def run(self, command: Sequence[str], folder: Path) -> Iterator[Program]:
+        host, port = self.resolver.address
+        own = {
+            "TMPDIR": str(folder),
+            "SMARTGW_DOMAINS__RESOLVERS": f"{host}:{port}",
+            "SMARTGW_CERTS__HTTP_PORT": str(self.http),
+        }
+        process = Program(command, env=os.environ | own)
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.communicate()
+
+    def shown(self) -> bytes | None:
+        """The certificate with which the app's answer comes, None where none comes."""
+        context = ssl.create_default_context(cadata=self.pebble.root().decode())
+        with (
+            contextlib.suppress(OSError),
+            TlsDownstream(("127.0.0.1", self.https), NAME, context=context) as client,
+        ):
+            client.send(b"GET / HTTP/1.1\r\nHost: %b\r\n\r\n" % NAME.encode())
+            if client.answer().status == 200:
+                return client.socket.getpeercert(binary_form=True)
+        return None
+
+    def is_quiet(self) -> bool:
+        return not any(is_open(f"127.0.0.1:{port}") for port in (self.http, self.https))
+
+    def stop(self) -> None:
+        self.app.close()
+        self.pebble.stop()
+        self.resolver.close()
+
+
+@pytest.fixture(scope="module")
+def machine() -> Iterator[Machine]:
+    made = Machine()
+    yield made
+    made.stop()
+
+
+def _end(process: Program) -> str:
+    """Press Ctrl-C. Return what the program has printed as errors."""
+    process.send_signal(signal.SIGINT)
+    output, errors = process.communicate(timeout=PATIENCE)
+    assert process.returncode == 0, output + errors
+    return errors
+
+
+def test_ctrl_c_leaves_nothing(machine: Machine, tmp_path: Path) -> None:
+    """17.32: the app is there by HTTPS; one Ctrl-C later there is no file, process or port."""
+    with machine.proxy(tmp_path) as process:
+        assert process.stdout.readline() == f"https://{NAME}:{machine.https}/\n"
+        assert machine.shown() is not None
+        assert "--cacert" not in _end(process)
+    assert machine.is_quiet()
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.needs("curl")
+def test_a_name_without_a_domain_says_what_to_trust(machine: Machine, tmp_path: Path) -> None:
+    """17.32: curl refuses a certificate of the gateway's own authority, until it has the root."""
+    site = [
+        "proxy",
+        "--from",
+        "shop.localhost",
+        "--to",
+        machine.app.address,
+        "--save",
+        str(tmp_path),
+    ]
+    ports = ["--http-port", str(machine.http), "--https-port", str(machine.https)]
+    with machine.run([*SMARTGW, *site, *ports], tmp_path) as process:
+        wait_until(lambda: process.errors.endswith(f":{machine.https}/\n"))
+        curl = shlex.split(process.errors.splitlines()[-1])
+        curl += ["-fsS", "--resolve", f"shop.localhost:{machine.https}:127.0.0.1"]
+        subprocess.run(curl, check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+        settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
+        root = "certs", "root", "--endpoint", settings["listen"]["internal"]
+        assert run(*root, "shop.localhost")[1] == (tmp_path / "root.pem").read_text()
+        assert "no root of your own signs for shpo.localhost" in run(*root, "shpo.localhost")[2]
+        assert "two labels" in run(*root, "no name")[2]
+        _end(process)
+
+
+def test_what_was_saved_serves_the_same(machine: Machine, tmp_path: Path) -> None:
+    """17.32: the units in the folder serve the site with the certificate that it had."""
+    folder = tmp_path / "a site"
+    with machine.proxy(tmp_path, "--save", str(folder)) as process:
+        process.stdout.readline()
+        before = machine.shown()
+        assert before is not None
+        _end(process)
+    units = [path.read_text() for path in folder.glob("*.service")]
+    lines = [line for text in units for line in text.splitlines()]
+    starts = [line.partition("=")[2] for line in lines if line.startswith("ExecStart=")]
+    with contextlib.ExitStack() as running:
+        for start in starts:
+            running.enter_context(machine.run(shlex.split(start), tmp_path))
+        wait_until(lambda: machine.shown() == before)
+
+
+def test_a_saved_site_starts_again(tmp_path: Path) -> None:
+    """17.32: with the ports that it had; settings that somebody has changed are never replaced."""
+    site = ("http://127.0.0.1:3000", (80, 443), "local", None)
+    first = plan_site(tmp_path, *site)
+    first.write()
+    with socket.create_server(("127.0.0.1", first.internal_port)):
+        assert plan_site(tmp_path, *site) == first
+    first.write()
+    with (tmp_path / "smartgw.toml").open("a") as file:
+        file.write("# mine\n")
+    with pytest.raises(FileExistsError):
+        first.write()
+
+
+def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> None:
+    """17.32: a port that is taken, and an app that is not there."""
+    with machine.proxy(tmp_path, "--http-port", str(machine.app.port)) as process:
+        assert f"another program listens at port {machine.app.port}" in process.communicate()[1]
+        assert process.returncode == 1
+    machine.app.refuse()
+    with machine.proxy(tmp_path) as process:
+        said = f"nothing listens at {machine.app.address}: start your app\n"
+        wait_until(lambda: process.errors == said, what=lambda: process.errors)
+        _end(process)

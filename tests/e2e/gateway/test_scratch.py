@@ -1,0 +1,118 @@
+"""What a killed process leaves in temporary folders, and that the next start takes it away."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from smartgw.scratch import PREFIX, ScratchFolder
+from tests.support.gateway import Cluster, Gateway
+
+_MAKE = """
+import sys
+from pathlib import Path
+from smartgw.scratch import ScratchFolder
+folder = ScratchFolder(Path(sys.argv[1]))
+(folder.path / "api.sock").touch()
+print(folder.path, flush=True)
+sys.stdin.read()
+"""
+
+
+def _start(parent: Path) -> tuple[subprocess.Popen[str], Path]:
+    """Start a process that has a folder; return both."""
+    process = subprocess.Popen(
+        [sys.executable, "-c", _MAKE, str(parent)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    assert process.stdout is not None
+    return process, Path(process.stdout.readline().strip())
+
+
+def test_the_folder_of_a_killed_process_goes_and_that_of_a_living_one_stays(tmp_path: Path) -> None:
+    """11.1: nothing is left behind for good, and nothing is taken from whoever lives."""
+    killed, left = _start(tmp_path)
+    living, used = _start(tmp_path)
+    try:
+        assert left.is_dir()  # the second did not take it from the first
+        killed.kill()
+        killed.wait()
+        with ScratchFolder(tmp_path) as own:
+            assert set(tmp_path.iterdir()) == {used, own.path}
+            assert (used / "api.sock").exists()
+            assert own.path.stat().st_mode & 0o777 == 0o700
+        assert set(tmp_path.iterdir()) == {used}
+    finally:
+        for process in (killed, living):
+            process.kill()
+            process.communicate()
+
+
+def test_a_folder_that_is_being_made_is_left_alone_for_a_while(tmp_path: Path) -> None:
+    """11.1: it has no lock yet, and so has one whose process was killed just then."""
+    making, forgotten, foreign = (tmp_path / name for name in (f"{PREFIX}1", f"{PREFIX}2", "other"))
+    for path in (making, forgotten, foreign):
+        path.mkdir()
+    os.utime(forgotten, (1, 1))
+    os.utime(foreign, (1, 1))
+    ScratchFolder(tmp_path).remove()
+    assert set(tmp_path.iterdir()) == {making, foreign}
+
+
+class TidyGateway(Gateway):
+    """A gateway whose temporary files are in a folder of its own."""
+
+    temporary: Path
+
+    def command(self) -> list[str]:
+        return ["env", f"TMPDIR={self.temporary}", *super().command()]
+
+    def files(self) -> set[str]:
+        """All that is in that folder and in its state, without the names that change."""
+        state = self.folder / "state"
+        found = [*self.temporary.rglob("*"), *state.rglob("*")]
+        return {path.name.partition(PREFIX)[0] or PREFIX for path in found}
+
+
+@pytest.fixture
+def tidy() -> Iterator[TidyGateway]:
+    cluster = Cluster(enrolled=1)
+    processes = {"workers": 2, "unready_wait": 0, "drain": 1}
+    made = TidyGateway(cluster, {"hostnames": ["gw.test"], "processes": processes})
+    made.config.write_text(made.config.read_text() + f'\n[state]\ndir = "{made.folder}/state"\n')
+    cluster.gateways.append(made)
+    # A short path: a Unix socket's has 107 bytes at most.
+    with tempfile.TemporaryDirectory(prefix="tidy-") as folder:
+        made.temporary = Path(folder)
+        yield made
+        cluster.stop()
+
+
+STATE = {"snapshot", "generation", "desired", "desired.generation", "desired.changes"}
+"""What is written a moment after the start, and stays."""
+
+
+def test_a_gateway_that_is_killed_again_and_again_leaves_nothing_more(tidy: TidyGateway) -> None:
+    """11.1: sockets, tokens, and files that were being written."""
+    tidy.start()
+    files, folders = tidy.files(), len(list(tidy.temporary.iterdir()))
+    for _ in range(2):
+        tidy.signal(signal.SIGKILL)
+        tidy.kill()
+        for half in ("snapshot.new", "identity.new", "operator.json.new"):
+            (tidy.folder / "state" / half).touch()
+        tidy.start()
+        assert {name.partition("-")[0] for name in tidy.files() - files} <= STATE
+        assert len([*(tidy.folder / "state").glob("desired.changes-*")]) <= 2
+        assert len(list(tidy.temporary.iterdir())) == folders
+    tidy.terminate()
+    assert list(tidy.temporary.iterdir()) == []

@@ -1,0 +1,224 @@
+"""3.7: callers keep their host, over real sockets: workers, clusters, drains, WebSockets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+
+from tests.support.faulty_networks import Wired, answering_as
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.raw_http import Answer
+from tests.support.servers import Nats
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each
+
+TIMES = 20
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster(nats=nats)
+    yield cluster
+    cluster.stop()
+    nats.stop()
+
+
+@pytest.fixture(scope="module")
+def gateways(cluster: Cluster) -> list[Gateway]:
+    """Two of one cluster; the second has two workers."""
+    return cluster.start(
+        Gateway(cluster, {}), Gateway(cluster, {"processes": {"workers": 2, "unready_wait": 0}})
+    )
+
+
+def register(gateways: list[Gateway], app: str, sticky: object) -> None:
+    """Have an app's callers kept, and wait until all gateways do."""
+    status, body = gateways[0].internal(f"/api/v3/apps/{app}", "PUT", {"sticky": sticky})
+    assert status in (200, 201), body
+    for gateway in gateways:
+        wait_until(
+            lambda gateway=gateway: explained(gateway, app)["policy"]["sticky"] == sticky,  # type: ignore[misc]
+            what="the record in force",
+        )
+
+
+def explained(gateway: Gateway, app: str, **asked: str) -> dict[str, Any]:
+    """What a gateway would do with a request for an app."""
+    query = urlencode({"host": f"{app}.{BASE_DOMAIN}", **asked})
+    status, body = gateway.internal(f"/api/v3/explain?{query}")
+    assert status == 200, body
+    found: dict[str, Any] = json.loads(body)
+    return found
+
+
+def cookie_of(answer: Answer) -> str:
+    """The Cookie header of a browser that got this answer."""
+    pairs = [value.partition(b";")[0].decode() for value in answer.all("set-cookie")]
+    return f"Cookie: {'; '.join(pairs)}"
+
+
+def hosts_of(cluster: Cluster, app: str, *fields: str) -> dict[str, Host]:
+    """Three hosts whose answers say whose they are."""
+    found = {}
+    for name in ("one", "two", "three"):
+        found[name] = cluster.host(answering_as(name, "200 OK", *fields), app)
+    return found
+
+
+def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gateway]) -> None:
+    """3.7: at every gateway and worker, the first answer's host has all that follows; the app never
+    sees the cookie; and when the host is gone another one has the caller, with a new cookie.
+    """
+    app = cluster.new_app()
+    hosts = hosts_of(cluster, app)
+    register(gateways, app, "cookie")
+    hostname = f"{app}.{BASE_DOMAIN}"
+    seen = set()
+    for _ in range(TIMES):
+        first = gateways[0].ask(hostname)
+        cookie = cookie_of(first)
+        seen.add(first.body)
+        for gateway in gateways * 3:
+            again = gateway.ask(hostname, "/again", "GET", f"{cookie}; mine=1")
+            assert (again.body, again.all("set-cookie")) == (first.body, [])
+    assert len(seen) > 1
+    requests = [request for host in hosts.values() for request in host.upstream.requests]
+    assert {request.one("cookie") for request in requests} == {"", "mine=1"}
+    told = explained(gateways[1], app, header=cookie)["sticky"]
+    kept = hosts.pop(first.body.decode())
+    assert told == {"host_id": kept.host_id, "why": "the cookie smartgw_host names it"}
+    kept.stop()
+    for gateway in gateways:
+        wait_until(lambda gateway=gateway: gateway.state(kept.host_id) != "healthy")  # type: ignore[misc]
+    moved = gateways[1].ask(hostname, "/", "GET", cookie)
+    assert moved.body.decode() in hosts
+    for gateway in gateways * 3:
+        assert gateway.ask(hostname, "/", "GET", cookie_of(moved)).body == moved.body
+
+
+def test_a_host_that_refuses_gives_its_caller_to_another(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
+    """3.7: nothing was sent, so a write too goes to the next host, and its caller stays there."""
+    app = cluster.new_app()
+    hosts = hosts_of(cluster, app)
+    register(gateways, app, "cookie")
+    hostname = f"{app}.{BASE_DOMAIN}"
+    first = gateways[0].ask(hostname)
+    cluster.beating.discard(hosts[first.body.decode()])
+    hosts[first.body.decode()].upstream.close()
+    moved = gateways[0].ask(hostname, "/w", "POST", cookie_of(first), body=b"x")
+    assert (moved.status, moved.body != first.body) == (200, True)
+    assert gateways[0].ask(hostname, "/", "GET", cookie_of(moved)).body == moved.body
+
+
+def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway]) -> None:
+    """3.7: when an answer sets the app's cookie, ours goes with it; without a session any host has
+    the request.
+    """
+    app = cluster.new_app()
+    hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
+    register(gateways, app, {"cookie": "sid"})
+    hostname = f"{app}.{BASE_DOMAIN}"
+    first = gateways[0].ask(hostname)
+    own, ours = [value.decode() for value in first.all("set-cookie")]
+    assert own == "sid=31d4; Path=/; Max-Age=600"
+    assert ours.endswith("; Path=/; Max-Age=600; HttpOnly")
+    for gateway in gateways * TIMES:
+        assert gateway.ask(hostname, "/", "GET", cookie_of(first)).body == first.body
+    without = cookie_of(first).replace("sid=31d4; ", "")
+    found = {gateways[0].ask(hostname, "/", "GET", without).body for _ in range(TIMES)}
+    assert len(found) > 1
+
+
+@pytest.mark.parametrize("sticky", [{"header": "x-tenant"}, "address"])
+def test_a_header_or_an_address_has_one_host(
+    cluster: Cluster, gateways: list[Gateway], sticky: object
+) -> None:
+    """3.7: the same at every gateway and worker, without a cookie."""
+    app = cluster.new_app()
+    hosts = hosts_of(cluster, app)
+    register(gateways, app, sticky)
+    hostname = f"{app}.{BASE_DOMAIN}"
+    answers = [gateway.ask(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * TIMES]
+    (body,) = {answer.body for answer in answers}
+    assert not any(answer.all("set-cookie") for answer in answers)
+    told = explained(gateways[1], app, header="X-Tenant: 7", client="127.0.0.1")
+    assert told["sticky"]["host_id"] == hosts[body.decode()].host_id
+
+
+def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gateway]) -> None:
+    """11.1, 3.7: no new callers come; those of before stay until it is gone."""
+    app = cluster.new_app()
+    hosts = hosts_of(cluster, app)
+    register(gateways, app, "cookie")
+    hostname = f"{app}.{BASE_DOMAIN}"
+    first = gateways[1].ask(hostname)
+    host = hosts[first.body.decode()]
+    assert gateways[1].internal("/api/v3/drain", "POST", {"host": host.host_id})[0] == 200
+    ask = partial(gateways[1].ask, hostname, "/", "GET")
+    # Both workers have to know of it.
+    wait_until(lambda: all(ask().body != first.body for _ in range(TIMES)))
+    for _ in range(TIMES):
+        assert ask(cookie_of(first)).body == first.body
+
+
+def test_a_websocket_gets_the_cookie_and_keeps_the_host(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
+    """3.7: a 101 answer names its host as any other does."""
+
+    def named(name: str) -> Script:
+        def switch(connection: Connection, request: Request) -> None:
+            accept(connection, request, fields=f"X-Host-Of: {name}\r\n".encode())
+            connection.ended(5)
+
+        return each(switch)
+
+    app = cluster.new_app()
+    for name in ("one", "two"):
+        cluster.host(named(name), app)
+    register(gateways, app, "cookie")
+    handshake = HANDSHAKE.format(hostname=f"{app}.{BASE_DOMAIN}")
+    for _ in range(5):
+        with gateways[1].downstream() as client:
+            client.send(handshake.encode())
+            first = client.answer()
+        assert first.status == 101
+        for gateway in gateways * 3:
+            with gateway.downstream() as client:
+                again = handshake.replace("\r\n\r\n", f"\r\n{cookie_of(first)}\r\n\r\n")
+                client.send(again.encode())
+                assert client.answer().one("x-host-of") == first.one("x-host-of")
+
+
+def test_the_owners_cluster_decides(tmp_path: Path) -> None:
+    """3.7: whichever cluster is asked, the owner's names the host; and who answers in its place
+    leaves the cookie as it is.
+    """
+    with Wired(tmp_path, ("c1", "c2"), jetstream=True) as two:
+        app = two.app("c2")
+        for cluster in ("c1", "c2"):
+            for name in ("one", "two", "three"):
+                two.host(cluster, app, answering_as(f"{cluster} {name}"))
+        register([*two.gateways.values()], app, "cookie")
+        first = two.ask("c1", app)
+        cookie = cookie_of(first)
+        assert first.body.startswith(b"c2 ")
+        for at in ("c1", "c2") * TIMES:
+            again = two.ask(at, app, "/", "POST", fields=[cookie])
+            assert (again.body, again.all("set-cookie")) == (first.body, [])
+        told = explained(two.gateways["c1"], app, header=cookie)["sticky"]
+        assert told == {"host_id": None, "why": "c2 decides it"}
+        two.wires["c2"].set("refuse")
+        for fields in ([cookie], []):
+            instead = two.ask("c1", app, fields=fields)
+            assert (instead.one("x-failover-cluster"), instead.all("set-cookie")) == ("c1", [])
+        two.heal()
+        assert two.ask("c1", app, fields=[cookie]).body == first.body

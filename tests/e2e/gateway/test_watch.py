@@ -1,0 +1,143 @@
+"""Problems of real gateways, as any of them lists them."""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+from smartgw_hosts.ownership.formula import owner
+from tests.support.cluster_lists import config, listed
+from tests.support.directory_server import list_text
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.generations import Successor, clean, exit_code, handing_over
+from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.state_stores import BUCKET
+
+CLOSED = """
+no_auth_user: a
+authorization { users: [{ user: a, password: a, permissions: {
+  publish: { deny: "*.*.gateway.>" }, subscribe: { deny: "*.*.gateway.>" }
+}}] }
+"""
+
+
+def test_a_bus_that_takes_no_reports_is_told() -> None:
+    """17.5: with the permissions of a gateway without shared state, nothing would seem wrong."""
+    cluster = Cluster(nats=Nats(CLOSED, jetstream=True).start())
+    try:
+        (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
+        wait_until(lambda: "reports_refused" in gateway.problems())
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> None:
+    """17.3: retired and suspended apps get 503 anyway, and never its 502."""
+    apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
+    states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
+    path, own = tmp_path / "clusters.json", listed("c1", 1)
+    path.write_bytes(list_text(own))
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
+        change = {"apps": {app: {"state": state} for app, state in states.items()}}
+        assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
+        gone = listed("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
+        path.write_bytes(list_text(own, gone))
+        wait_until(lambda: "cluster_unreachable" in gateway.problems())
+        assert f"Writes to {apps[2]} get 502" in gateway.problems()["cluster_unreachable"]["effect"]
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_the_next_generation_alone_reports() -> None:
+    """17.5, 11.1: both have one name, so the end of the old one is not the gateway's."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    shared = {"state": {"bucket": BUCKET}}
+    before = handing_over(cluster, {**shared, "processes": {"drain": PATIENCE}})
+    after = Successor(before)
+    try:
+        other = cluster.gateway(shared)
+
+        def modes() -> list[str]:
+            found = json.loads(other.internal("/api/v3/gateways")[1])["gateways"]
+            return [one["mode"] for one in found]
+
+        with before.downstream() as kept:
+            kept.send(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
+            kept.answer()
+            after.start()
+            wait_until(lambda: modes() == ["live", "live"])
+        assert exit_code(before) == 0
+        assert modes() == ["live", "live"]
+    finally:
+        clean(after, before)
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_any_gateway_shows_the_problems_of_all() -> None:
+    """17.5: over the bus, with who reports it; also what a worker process has counted."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        shared = {"state": {"bucket": BUCKET}}
+        limited = {"processes": {"workers": 2}, "rates": {"requests": 5}}
+        one, other = Gateway(cluster, {**shared, **limited}), Gateway(cluster, shared)
+        cluster.start(one, other)
+        host = cluster.host()
+        assert other.problems() == {}
+        text = one.config.read_text()
+        one.config.write_text(f"{text}\n[nonsense]\n")
+        os.kill(one.pid, signal.SIGHUP)
+
+        def told() -> bool:
+            one.ask(host.hostname)
+            return {"config_rejected", "clients_limited"} <= other.problems().keys()
+
+        wait_until(told)
+        found = other.problems()["config_rejected"]
+        assert "nonsense" in found["message"]
+        assert found["runbook"] == "docs/runbooks.md#config_rejected"
+        assert len(found["gateways"]) == 1
+        # 17.10: what a worker refused is found by the id of its error page.
+        assert one.ask(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
+
+        def kept() -> list[dict[str, str]]:
+            listed: dict[str, list[dict[str, str]]]
+            listed = json.loads(one.internal("/api/v3/requests?id=mine-1")[1])
+            return listed["requests"]
+
+        wait_until(lambda: bool(kept()))
+        assert [(each["reason"], each["app_id"]) for each in kept()] == [("rate_limited", host.app)]
+        # 17.1: no token is needed there, so nothing is told of apps and clients.
+        (line,) = json.loads(one.internal("/readyz")[1])["degraded"]
+        assert line.startswith("config_rejected: ")
+        one.config.write_text(text)
+        os.kill(one.pid, signal.SIGHUP)
+        wait_until(lambda: "config_rejected" not in other.problems())
+        # 17.7: it is told where clients still ask for it.
+        assert one.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 201
+
+        def in_use() -> bool:
+            other.ask(host.hostname)
+            return "app_suspended" in one.problems()
+
+        wait_until(in_use)
+        # 17.15: any gateway tells who has changed what at another one, with what was before.
+        wait_until(lambda: changes(other, host.app))
+        (change,) = changes(other, host.app)
+        full = json.loads(other.internal(f"/api/v3/changes/{change['request_id']}")[1])["changes"]
+        assert (full[0]["before"], full[0]["after"]["state"]) == (None, "suspended")
+        events = json.loads(one.internal("/api/v3/events")[1])["events"]
+        assert f"{host.host_id}: healthy (verified)" in [event["text"] for event in events]
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def changes(gateway: Gateway, text: str) -> list[dict[str, str]]:
+    """The changes with this text that a gateway knows of."""
+    found = json.loads(gateway.internal(f"/api/v3/changes?match={text}")[1])
+    return list(found["changes"])

@@ -1,0 +1,122 @@
+"""12, 2.1: apps of FastAPI and Starlette are hosts by the SDK, served by a real uvicorn."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
+from tests.support.plain_app import USED, use
+from tests.support.servers import die_with, free_port
+
+AGENT = """
+import contextlib, hashlib, sys
+from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.keyfile import load
+from smartgw_hosts.middleware import SmartgwASGI
+
+name, host_id, address, bus = sys.argv[1:5]
+agent = HostAgent(cluster="c1", host_id=host_id, identity=load("host.seed"), address=address,
+                  apps=[name], bus_servers=[bus])
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    async with agent:
+        yield
+"""
+FASTAPI = """
+from fastapi import FastAPI, Request, WebSocket
+from fastapi.responses import PlainTextResponse
+
+app = FastAPI(lifespan=lifespan)
+app.add_middleware(SmartgwASGI, agent=agent)
+
+@app.api_route("/", methods=["GET", "POST"], response_class=PlainTextResponse)
+async def hello(request: Request):
+    return f"{name}: {request.method}"
+
+@app.put("/upload")
+async def upload(request: Request):
+    digest = hashlib.sha256()
+    async for piece in request.stream():
+        digest.update(piece)
+    return {"sha256": digest.hexdigest()}
+
+@app.websocket("/ws")
+async def echo(socket: WebSocket):
+    await socket.accept()
+    await socket.send_text(f"{name}: {await socket.receive_text()}")
+"""
+STARLETTE = """
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse, PlainTextResponse
+from starlette.routing import Route, WebSocketRoute
+
+async def hello(request):
+    return PlainTextResponse(f"{name}: {request.method}")
+
+async def upload(request):
+    return JSONResponse({"sha256": hashlib.sha256(await request.body()).hexdigest()})
+
+async def echo(socket):
+    await socket.accept()
+    await socket.send_text(f"{name}: {await socket.receive_text()}")
+
+routes = [Route("/", hello, methods=["GET", "POST"]), Route("/upload", upload, methods=["PUT"]),
+          WebSocketRoute("/ws", echo)]
+app = SmartgwASGI(Starlette(routes=routes, lifespan=lifespan), agent)
+"""
+SERVE = """
+import uvicorn
+uvicorn.run(app, host="127.0.0.1", port=int(address.rpartition(":")[2]), timeout_keep_alive=90)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    made = Cluster()
+    made.gateway()
+    yield made
+    made.stop()
+
+
+@pytest.mark.parametrize("text", [FASTAPI, STARLETTE], ids=["fastapi", "starlette"])
+def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> None:
+    """12.4, 2.1: `add_middleware`, and a plain wrapper: GET, POST, upload and WebSocket work."""
+    [gateway] = cluster.gateways
+    name, host_id = cluster.new_app(), cluster.new_host_id()
+    seed_file(tmp_path / "host.seed", host_id)
+    address = f"http://127.0.0.1:{free_port()}"
+    parent = os.getpid()
+    with open(tmp_path / "log", "wb") as log:
+        argv = [
+            sys.executable,
+            "-c",
+            AGENT + text + SERVE,
+            name,
+            host_id,
+            address,
+            cluster.nats.url,
+        ]
+        server = subprocess.Popen(
+            argv, cwd=tmp_path, stderr=log, stdout=log, preexec_fn=lambda: die_with(parent)
+        )
+    try:
+        wait_until(
+            lambda: gateway.ask(f"{name}.{BASE_DOMAIN}").status == 200,
+            within=60,
+            what=(tmp_path / "log").read_text,
+        )
+        host, port = gateway.public
+        found = asyncio.run(use(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
+        assert found == {**USED, "limit": found["limit"]}, (tmp_path / "log").read_text()
+        server.terminate()
+        assert server.wait(30) is not None
+        wait_until(lambda: gateway.reason(host_id) == "left")
+    finally:
+        server.kill()
+        server.wait()

@@ -1,0 +1,109 @@
+"""A model at a provider's: the real `smartgw host` puts the key in, over real TLS (14.23)."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from smartgw_certs.local import new_authority
+from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.sidecar.provider import FRESH_SECONDS, FieldFile, Provider, read_field
+from tests.support.budget_gateway import CHAT, Metered, model
+from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until
+from tests.support.servers import free_port
+from tests.support.upstreams import Connection, Upstream
+
+CALL = b'{"messages": [{"role": "user", "content": "hello there"}], "stream": true}'
+LARGE = b"x" * (4 << 20)
+
+
+@pytest.fixture(scope="module")
+def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
+    with Metered(tmp_path_factory.mktemp("metered")) as metered:
+        yield metered
+
+
+def provider(folder: Path) -> Upstream:
+    """Return a model at `localhost` over TLS. Its authority is `root.pem` in the folder."""
+    authority = new_authority("provider", "localhost", time.time())
+    (folder / "root.pem").write_bytes(authority.root)
+    (folder / "site.pem").write_bytes(b"".join(authority.sign(["localhost"], time.time())))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "site.pem")
+
+    def serve(connection: Connection) -> None:
+        with context.wrap_socket(connection.socket, server_side=True) as connection.socket:
+            while (request := connection.head()).method == "POST":
+                model(connection, request)
+            connection.reply(LARGE, "200 OK", "Connection: close")
+
+    return Upstream(serve)
+
+
+@pytest.mark.parametrize("dials", [False, True])
+def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool) -> None:
+    """14.23: also a new one. The provider learns nothing of callers, and must prove its name."""
+    cluster, gateway, key = metered.cluster, metered.gateway, tmp_path / "provider.key"
+    host_id, app = cluster.new_host_id(), cluster.new_app()
+    hostname = f"{app}.{BASE_DOMAIN}"
+    metered.put(app, protocol="llm")
+    key.write_text("sk-first\n")
+    way = ["--cluster", "c1", "--bus", cluster.nats.url, "--listen", f"127.0.0.1:{free_port()}"]
+    with ExitStack() as stack:
+        far = stack.enter_context(closing(provider(tmp_path)))
+        command = [
+            *(sys.executable, "-m", "smartgw", "host", "--to", f"https://localhost:{far.port}"),
+            *("--field-file", f"Authorization={key}", "--app", app, "--id", host_id),
+            *("--key", str(seed_file(tmp_path / "host.seed", host_id))),
+            *(["--tunnel", f"http://127.0.0.1:{gateway.port}"] if dials else way),
+        ]
+        checked = subprocess.run([*command, "--check"], capture_output=True, text=True)
+        assert "has no valid certificate" in checked.stdout
+        trusting = os.environ | {"SSL_CERT_FILE": str(tmp_path / "root.pem")}
+        stack.callback(stack.enter_context(subprocess.Popen(command, env=trusting)).kill)
+
+        def sent() -> str:
+            own = "authorization: Bearer own", "Cookie: a=b"
+            answer = gateway.ask(hostname, CHAT, "POST", *own, body=CALL)
+            return far.requests[-1].one("authorization") if b"[DONE]" in answer.body else ""
+
+        wait_until(lambda: sent() == "Bearer sk-first")
+        request = far.requests[-1]
+        assert request.one("host") == f"localhost:{far.port}"
+        for private in (b"127.0.0.1", b"cookie", b"smartgw", hostname.encode()):
+            assert private not in request.head.lower()
+        assert gateway.ask(hostname, "/v1/models").body == LARGE
+        key.write_text("Bearer sk-second")
+        wait_until(lambda: sent() == "Bearer sk-second")
+
+
+def test_a_broken_file_leaves_the_last_key(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """14.23, 14.20: that is logged once, without the value. A near app gets all other fields."""
+    key = tmp_path / "key"
+    key.write_text("first")
+    near = Provider(parse_address("http://127.0.0.1:1"), [FieldFile(b"X-Api-Key", key)])
+    key.write_text("secret\r\nX-Other: 1")
+    head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n%b\r\n\r\n"
+    for turn in (1, 2):
+        now = time.monotonic() + turn * FRESH_SECONDS
+        assert near.changed(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
+    assert len(caplog.records) == 1
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("text", ["secret", "Host=secret", "a b=secret", "Authorization=secret"])
+def test_a_wrong_option_is_not_repeated(text: str) -> None:
+    """14.20: it may be the key itself."""
+    with pytest.raises(ValueError, match="file") as refused:
+        FieldFile(*read_field(text))
+    assert "secret" not in str(refused.value)

@@ -1,0 +1,98 @@
+"""Hosts whose clock is wrong: status and their own log say so (contract 1.2)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from smartgw_hosts.protocol.messages import MessageKind
+from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.registry.wrong_clocks import MOST, REMIND, TERM, WrongClocks
+from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
+from tests.support.hosts.bus_messages import Speaker
+from tests.support.upstreams import Upstream, serve
+
+AHEAD = "the host's clock is +45.0 s from ours"
+
+
+def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
+    described = speaker.describe()
+    return HostRecord(
+        *(speaker.host_id, 1, described.address, described.key, ("shop",), (), 100, "", ""),
+        *(state, reason, 0.0),
+    )
+
+
+def test_a_host_that_nobody_could_get_to_know_is_shown() -> None:
+    """1.2: with its reason, as long as it speaks, and without anything that it claims to serve."""
+    clocks, speaker = WrongClocks(), Speaker()
+    assert clocks.note(speaker.message(MessageKind.ANNOUNCE), AHEAD, 100.0)
+    assert not clocks.note(speaker.message(), AHEAD, 105.0)
+    (shown,) = clocks.shown([], 106.0)
+    assert (shown.state, shown.reason, shown.detail) == (HostState.PROVISIONAL, "stale", AHEAD)
+    assert (shown.host_id, shown.address, shown.apps, shown.since) == (
+        *("h1", speaker.address),
+        *((), 100.0),
+    )
+    assert clocks.shown([], 105.0 + TERM) == []
+    assert clocks.note(speaker.message(), AHEAD, 100.0 + REMIND)
+
+
+def test_it_is_the_reason_of_who_is_not_routed() -> None:
+    """1.5: a host that serves is shown as it is; one that fell silent for its clock says why."""
+    clocks, speaker = WrongClocks(), Speaker()
+    clocks.note(speaker.message(), AHEAD, 0.0)
+    healthy = record(speaker, HostState.HEALTHY, "verified")
+    assert clocks.shown([healthy], 1.0) == [healthy]
+    (shown,) = clocks.shown([record(speaker, HostState.UNHEALTHY, "lease_expired")], 1.0)
+    assert (shown.state, shown.reason, shown.detail) == (HostState.UNHEALTHY, "stale", AHEAD)
+
+
+def test_they_are_few() -> None:
+    """House rule: whatever is said, memory is bounded; the newest are kept."""
+    clocks = WrongClocks()
+    for n in range(3 * MOST):
+        clocks.note(Speaker(f"h{n}").message(), AHEAD, 1.0)
+    shown = clocks.shown([], 1.0)
+    assert (len(shown), shown[-1].host_id) == (MOST, f"h{3 * MOST - 1}")
+
+
+class Wrong(Sidecar):
+    """`smartgw host` on a machine whose clock is 90 s ahead."""
+
+    def command(self) -> list[str]:
+        _, _, _, *rest = super().command()
+        ahead = "import time; right = time.time_ns; time.time_ns = lambda: right() + 90 * 10**9"
+        run = "import sys; from smartgw.cli import main; sys.exit(main(sys.argv[1:]))"
+        return [sys.executable, "-c", f"{ahead}\n{run}", *rest]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    made = Cluster(enrolled=2)
+    yield made
+    made.stop()
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster) -> Gateway:
+    return cluster.gateway()
+
+
+def test_status_and_the_hosts_own_log_say_so(cluster: Cluster, gateway: Gateway) -> None:
+    """1.2: a host whose clock is off by more than 30 s is refused as stale, and all can see why."""
+    app, host_id = Upstream(serve), cluster.new_host_id()
+    wrong = Wrong(cluster, host_id, ["shop"], app.port, raw=False)
+    try:
+        wrong.spawn()
+        wait_until(lambda: gateway.reason(host_id) == "stale", what=wrong.log)
+        assert "clock is +9" in gateway.hosts()[host_id]["detail"]
+        wait_until(lambda: "set the clock" in wrong.log(), what=wrong.log)
+        assert "s ahead of that of gateway" in wrong.log()
+        # What it claims to serve counts for nothing.
+        assert gateway.ask("shop.smart-app.test").status == 404
+    finally:
+        wrong.stop()
+        app.close()

@@ -1,0 +1,212 @@
+"""15.13 over real sockets: which responses are compressed, and that nothing of them is lost."""
+
+from __future__ import annotations
+
+import gzip
+import random
+import subprocess
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import brotli
+import pytest
+from backports import zstd
+
+from smartgw.plugins.encoders import MAX_ENCODERS, coding_for, new_encoder
+from tests.support.browser import Chromium
+from tests.support.gateway import BROWSER_DOMAIN, Host
+from tests.support.http2 import Http2Client
+from tests.support.plugin_gateway import Plugged
+from tests.support.raw_http import Answer
+from tests.support.servers import find_binary
+from tests.support.upstreams import Connection, Request, each
+
+TEXT = " ".join(random.Random(7).choices(["one", "two", "drei", "vier", "œuf"], k=25_000)).encode()
+UNPACK: dict[str, Callable[[bytes], bytes]] = {
+    "gzip": gzip.decompress,
+    "br": brotli.decompress,
+    "zstd": zstd.decompress,
+}
+BROWSER = "gzip, deflate, br, zstd"
+
+
+def texts(connection: Connection, request: Request) -> None:
+    """Answer with the fields that the path names, and a text."""
+    kind, _, more = request.raw_target.decode()[1:].partition("/")
+    fields = [f"Content-Type: {kind.replace('.', '/')}", 'ETag: "a"', "Accept-Ranges: bytes"]
+    fields += [more.replace("=", ": ", 1)] if more else []
+    if request.one("if-none-match"):
+        connection.send(b'HTTP/1.1 304 Not Modified\r\nETag: "a"\r\n\r\n')
+    elif request.method == "HEAD":
+        fields.append(f"Content-Length: {len(TEXT)}")
+        connection.send("\r\n".join(["HTTP/1.1 200 OK", *fields, "\r\n"]).encode())
+    else:
+        connection.reply(TEXT, "200 OK", *fields)
+
+
+@pytest.fixture(scope="module")
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+    """A gateway whose apps have plugins."""
+    with Plugged(tmp_path_factory.mktemp("compress")) as plugged:
+        yield plugged
+
+
+@pytest.fixture(scope="module")
+def host(plugged: Plugged) -> Host:
+    """An app whose texts are compressed, for several routes or entries only once."""
+    return plugged.app([{"compress": {}}, {"compress": {}}], each(texts))
+
+
+@pytest.fixture
+def ask(plugged: Plugged, host: Host) -> Callable[..., Answer]:
+    """Ask the app for a type, with an Accept-Encoding field."""
+
+    def get(path: str, accepted: str, *fields: str, **more: Any) -> Answer:
+        method = more.pop("method", "GET")
+        lines = (f"Accept-Encoding: {accepted}", *fields)
+        return plugged.gateway.ask(host.hostname, f"/{path}", method, *lines)
+
+    return get
+
+
+@pytest.mark.parametrize("coding", UNPACK)
+def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
+    """15.13: unpacked it is byte for byte the app's; the fields say what it is now."""
+    answer = ask("text.html", coding)
+    assert answer.one("content-encoding") == coding
+    assert UNPACK[coding](answer.body) == TEXT
+    assert len(answer.body) < len(TEXT) / 2
+    assert (answer.one("etag"), answer.one("vary")) == ('W/"a"', "Accept-Encoding")
+    assert not answer.all("accept-ranges")
+    assert answer.framing == "chunked" or int(answer.one("content-length")) == len(answer.body)
+
+
+@pytest.mark.parametrize(
+    ("path", "varies"),
+    [
+        *(("image.png", False), ("text.event-stream", False), ("application.grpc", False)),
+        *(("text.css/Content-Encoding=gzip", False), ("text.css/Set-Cookie=a", False)),
+        *(("text.css/Cache-Control=no-transform", False), ("text.css/Content-Digest=x", False)),
+    ],
+)
+def test_what_stays_as_it_is(ask: Callable[..., Answer], path: str, varies: bool) -> None:
+    """15.13: event streams, answers with a cookie, no-transform, and what is no plain text."""
+    answer = ask(path, BROWSER)
+    assert (answer.body, answer.one("etag")) == (TEXT, '"a"')
+    assert int(answer.one("content-length")) == len(TEXT)
+    assert not answer.all("vary")
+
+
+def test_a_client_that_wants_none(ask: Callable[..., Answer]) -> None:
+    """RFC 9110 12.5.5: a cache is told that others get another form."""
+    answer = ask("application.json", "identity")
+    assert (answer.body, answer.one("vary")) == (TEXT, "Accept-Encoding")
+    assert not answer.all("content-encoding")
+
+
+def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
+    """RFC 9110 9.3.2, 15.4.5: HEAD has the fields of GET, and 304 the ETag that the client has."""
+    answer = ask("text.html", BROWSER, method="HEAD")
+    assert (answer.one("content-encoding"), answer.one("etag")) == ("zstd", 'W/"a"')
+    assert not answer.all("content-length")
+    answer = ask("text.html", BROWSER, 'If-None-Match: W/"a"')
+    assert (answer.status, answer.one("etag")) == (304, 'W/"a"')
+
+
+def test_http2_gets_the_same(plugged: Plugged, host: Host) -> None:
+    """3.12: plugins do not depend on the client's version."""
+    with Http2Client(plugged.gateway, host.hostname) as client:
+        answer = client.answer(client.request("/text.html", "GET", ("accept-encoding", "br")))
+        assert (answer.status, answer.one("content-encoding")) == (200, "br")
+        assert brotli.decompress(bytes(answer.body)) == TEXT
+
+
+def test_the_memory_of_encoders_is_bounded(ask: Callable[..., Answer]) -> None:
+    """3.11: clients that do not read their responses cannot take more."""
+    encoders = [new_encoder(b"gzip") for _ in range(MAX_ENCODERS)]
+    assert None not in encoders
+    assert new_encoder(b"gzip") is None
+    encoders.clear()
+    assert new_encoder(b"gzip") is not None
+    codings = {ask("text.html", "gzip").one("content-encoding") for _ in range(MAX_ENCODERS + 9)}
+    assert codings == {"gzip"}
+
+
+async def test_a_browser_unpacks_it(plugged: Plugged, host: Host, chromium: Chromium) -> None:
+    """15.13: Chromium has byte for byte the app's text, which came compressed once."""
+    url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
+    script = f"""
+        fetch("{url}").then(async response => [
+            await response.text(),
+            response.headers.get("content-encoding"),
+            performance.getEntriesByName("{url}").at(-1).encodedBodySize,
+        ])
+    """
+    async with chromium.page(url) as page:
+        await page.until("document.body?.innerText")
+        text, coding, size = await page.evaluate(script)
+    assert text.encode() == TEXT
+    assert coding in UNPACK
+    assert size < len(TEXT) / 2
+
+
+def test_curl_unpacks_it(plugged: Plugged, host: Host) -> None:
+    """15.13: so has curl."""
+    curl = find_binary("curl")
+    command = [curl, "--silent", "--compressed", "--write-out", "%{size_download}"]
+    url = f"http://127.0.0.1:{plugged.gateway.port}/text.plain"
+    done = subprocess.run(
+        [*command, "--header", f"Host: {host.hostname}", url], capture_output=True
+    )
+    assert done.stdout.startswith(TEXT)
+    assert int(done.stdout.removeprefix(TEXT)) < len(TEXT) / 2
+
+
+def test_a_stream_stays_a_stream(plugged: Plugged) -> None:
+    """3.6: each part of a compressed response leaves before the next one comes."""
+
+    def talk(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n")
+        connection.send(b"Transfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n")
+        connection.more()
+        connection.send(b"6\r\nsecond\r\n0\r\n\r\n")
+
+    host = plugged.app([{"compress": {}}], each(talk))
+    with plugged.gateway.downstream() as client:
+        head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nAccept-Encoding: gzip\r\n"
+        client.send(head.encode(), b"Content-Length: 1\r\n\r\n")
+        unpacked = b""
+        while b"first" not in unpacked:
+            assert client.receive()
+            body = bytes(client.got).partition(b"\r\n\r\n")[2]
+            unpacked = _so_far(body)
+        client.send(b"x")
+        assert gzip.decompress(client.answer("PUT").body) == b"firstsecond"
+
+
+def _so_far(chunked: bytes) -> bytes:
+    """Unpack what has come of a body in chunks."""
+    import zlib
+
+    size, _, rest = chunked.partition(b"\r\n")
+    return zlib.decompressobj(31).decompress(rest[: int(size or b"0", 16)])
+
+
+@pytest.mark.parametrize(
+    ("accepted", "coding"),
+    [
+        ("gzip, deflate, br, zstd", "zstd"),
+        ("gzip;q=1, br;q=0.8", "gzip"),
+        ("GZIP", "gzip"),
+        ("br;q=0, *", "zstd"),
+        ("*;q=0", None),
+        ("gzip;q=0", None),
+        ("gzip;q=0.5, identity", None),
+        ("deflate", None),
+        ("gzip;q=x", None),
+        ("", None),
+    ],
+)
+def test_the_client_prefers(accepted: str, coding: str | None) -> None:
+    """RFC 9110 12.5.3: the weight counts, and among equals the best coding."""
+    assert coding_for(accepted.encode()) == (coding and coding.encode())

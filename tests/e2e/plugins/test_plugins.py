@@ -1,0 +1,390 @@
+"""15.13 over real sockets: what plugins do to requests and responses."""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.plugins.passwords import hash_password
+from tests.support.gateway import Host, wait_until
+from tests.support.plugin_gateway import Plugged
+from tests.support.raw_http import Answer
+from tests.support.servers import PATIENCE, Valkey
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    Upstream,
+    accept,
+    answering,
+    each,
+)
+
+HELD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
+
+
+@pytest.fixture(scope="module")
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+    """A gateway whose apps have plugins."""
+    with Plugged(tmp_path_factory.mktemp("plugged")) as plugged:
+        yield plugged
+
+
+def ask(plugged: Plugged, host: Host, path: str = "/", *fields: str, **more: Any) -> Answer:
+    """Ask an app."""
+    return plugged.gateway.ask(host.hostname, path, more.pop("method", "GET"), *fields, **more)
+
+
+def got(answer: Answer) -> dict[str, list[str]]:
+    """Return the header fields that the app got, by lower-case name."""
+    found: dict[str, list[str]] = {}
+    for name, value in json.loads(answer.body)["headers"]:
+        found.setdefault(name.lower(), []).append(value)
+    return found
+
+
+def test_headers(plugged: Plugged) -> None:
+    """15.13: fields are set, added, defaulted and removed, however a client spells them."""
+    request = {
+        "set": {"X-User": "gateway"},
+        "add": {"X-Tag": "b"},
+        "default": {"X-Lang": "en", "X-Tag": "no"},
+        "remove": ["X-Secret"],
+    }
+    host = plugged.app([{"headers": {"request": request}}])
+    sent = ("X_User: mallory", "x-user: mallory", "X-Tag: a", "X.Secret: 1", "User-Agent: me")
+    fields = got(ask(plugged, host, "/", *sent))
+    assert fields["x-user"] == ["gateway"]
+    assert fields["x-tag"] == ["a", "b"]
+    assert fields["x-lang"] == ["en"]
+    assert fields["user-agent"] == ["me"]
+    assert not {"x_user", "x.secret"} & set(fields)
+
+
+def test_a_field_is_on_every_response(plugged: Plugged) -> None:
+    """15.13: answers pass the plugins in reverse, errors and those of plugins too."""
+    secure = {"headers": {"response": {"set": {"X-Frame-Options": "DENY"}, "remove": ["X-Own"]}}}
+    routes = [
+        {"name": "app", "match": [{"path": "/"}]},
+        {"name": "closed", "match": [{"path": "/closed"}], "plugins": [{"respond": {}}]},
+    ]
+    host = plugged.app({"routes": routes, "plugins": [secure]}, answering(HELD))
+    for path, status in (("/", 200), ("/closed", 503), ("/nothing", 404)):
+        answer = ask(plugged, host, path)
+        assert (answer.status, answer.one("x-frame-options")) == (status, "DENY")
+        assert answer.one("x-own") == ""
+        assert answer.one("x-request-id")
+    plugged.put(host.app, "", {"state": "suspended"})
+    assert ask(plugged, host).one("x-frame-options") == "DENY"
+
+
+def test_answers_of_plugins(plugged: Plugged) -> None:
+    """15.13: a plugin that answers spares the app the request; the first one that does counts."""
+    local = {"respond": {"status": 418, "body": "<h1>Closed", "retry_after": 60}}
+    others = {"respond": {"except": ["127.0.0.0/8"]}}
+    gone = {"redirect": {"to": "/new{rest}{query}", "status": 308}}
+    routes = [
+        {"name": "tea", "match": [{"path": "/tea"}], "plugins": [others, local]},
+        {"name": "old", "match": [{"prefix": "/old"}], "plugins": [gone, local]},
+        {
+            "name": "far",
+            "match": [{"path": "/far"}],
+            "plugins": [{"addresses": {"allow": ["::1"]}}],
+        },
+    ]
+    host = plugged.app({"routes": routes})
+    answer = ask(plugged, host, "/tea")
+    assert (answer.status, answer.body, answer.one("retry-after")) == (418, b"<h1>Closed", "60")
+    assert answer.one("content-type") == "text/html; charset=utf-8"
+    answer = ask(plugged, host, "/old/x?y=1")
+    assert (answer.status, answer.one("location")) == (308, "/new/x?y=1")
+    answer = ask(plugged, host, "/far")
+    assert (answer.status, plugged.reason(answer.body)) == (403, "address_refused")
+    assert host.upstream.requests == []
+
+
+def test_where_clients_are_sent(plugged: Plugged) -> None:
+    """15.13: no path of a client leads to another site, or adds a parameter."""
+    rows = {
+        "{rest}": [("//evil.example", "/evil.example"), ("/\\evil.example", "/evil.example")],
+        "/{id}{query}": [("?a=//b", "/7&?a=//b"), ("", "/7&")],
+        "https://a.example{rest}": [("", "https://a.example"), ("//x", "https://a.example//x")],
+        "/?id={id}": [("?id=1", "/?id=7%26")],
+        "https://a.example/?back=https://{host}{path}{query}": [
+            ("/x?a=1&b=2", "https://a.example/?back=https://HOST/0/7%2526/x%3Fa%3D1%26b%3D2")
+        ],
+    }
+    routes = [
+        {
+            "name": f"r{number}",
+            "match": [{"prefix": f"/{number}/{{id}}"}],
+            "plugins": [{"redirect": {"to": to}}],
+        }
+        for number, to in enumerate(rows)
+    ]
+    host = plugged.app({"routes": routes, "literal_paths": True})
+    for number, cases in enumerate(rows.values()):
+        for rest, location in cases:
+            found = ask(plugged, host, f"/{number}/7%26{rest}").one("location")
+            wanted = location.replace("HOST", host.hostname).replace("/0/", f"/{number}/")
+            assert found == wanted
+
+
+def test_a_large_body_is_refused(plugged: Plugged) -> None:
+    """15.13: by its length before it comes, or as soon as it is too large."""
+    host = plugged.app([{"body": {"most": 1_000}}])
+    assert json.loads(ask(plugged, host, method="PUT", body=b"x" * 1_000).body)["body"] == 1_000
+    answer = ask(plugged, host, method="PUT", body=b"x" * 1_001)
+    assert (answer.status, plugged.reason(answer.body)) == (413, "body_too_large")
+    with plugged.gateway.downstream() as client:
+        head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(head.encode(), b"258\r\n" + b"x" * 600 + b"\r\n")
+        client.send(b"258\r\n" + b"x" * 600 + b"\r\n")
+        assert client.answer("PUT").status == 413
+
+
+def test_timeout_and_error_page(plugged: Plugged) -> None:
+    """15.13: a deadline of its own for a route, and another page for an error."""
+
+    def silent(connection: Connection, request: Request) -> None:
+        connection.more()
+
+    page = {"error": {"504": "<h1>Come back later"}}
+    host = plugged.app([page, {"timeout": {"seconds": 1}}], each(silent))
+    answer = ask(plugged, host)
+    assert (answer.status, answer.body) == (504, b"<h1>Come back later")
+    assert answer.one("content-type") == "text/html; charset=utf-8"
+
+
+def test_a_password(plugged: Plugged) -> None:
+    """15.13: 401 with a realm, unless name and password are right."""
+    hashed = hash_password("sésame".encode(), os.urandom(16))
+    host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
+
+    def with_password(text: str) -> Answer:
+        return ask(plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}")
+
+    answer = ask(plugged, host)
+    assert (answer.status, plugged.reason(answer.body)) == (401, "password_required")
+    assert answer.one("www-authenticate") == 'Basic realm="staging", charset="UTF-8"'
+    assert [with_password(text).status for text in ("anna:sesame", "eve:sésame", "")] == [401] * 3
+    assert [with_password("anna:sésame").status for _ in range(2)] == [200, 200]
+    assert len(host.upstream.requests) == 2
+
+
+def test_a_limit(plugged: Plugged) -> None:
+    """15.13: so many requests of a caller; routes with the same entry share them."""
+    limit = {"limit": {"requests": 3, "window": 3_600}}
+    routes = [
+        {"name": name, "match": [{"path": f"/{name}"}], "plugins": [limit]} for name in ("a", "b")
+    ]
+    routes.append({"name": "free", "match": [{"path": "/free"}]})
+    host = plugged.app({"routes": routes})
+    assert [ask(plugged, host, path).status for path in ("/a", "/b", "/a", "/b")] == [200] * 3 + [
+        429
+    ]
+    answer = ask(plugged, host, "/a")
+    assert plugged.reason(answer.body) == "rate_limited"
+    assert answer.one("ratelimit-policy") == '"route";q=3;w=3600'
+    assert int(answer.one("retry-after")) > 3_500
+    assert ask(plugged, host, "/free").status == 200
+
+
+def test_limits_with_many_windows(plugged: Plugged) -> None:
+    """15.13: each counts for itself, however many different windows there are."""
+    routes = [
+        {
+            "name": f"r{number}",
+            "match": [{"path": f"/{number}"}],
+            "plugins": [{"limit": {"requests": 1, "window": 3_000 + number}}],
+        }
+        for number in range(70)
+    ]
+    host = plugged.app({"routes": routes})
+    statuses = [ask(plugged, host, f"/{number}").status for _ in range(2) for number in range(70)]
+    assert statuses == [200] * 70 + [429] * 70
+
+
+def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
+    """15.13: exact and shared, as the limits of 6 are: two processes let 5 pass together."""
+    with Valkey() as valkey:
+        store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "budget": 1}
+        with Plugged(tmp_path, {"store": store, "processes": {"workers": 2}}) as two:
+            host = two.app([{"limit": {"requests": 5, "window": 3_600}}])
+            wait_until(lambda: two.gateway.ask(host.hostname, "/", "OPTIONS").status == 200)
+            statuses = [two.gateway.ask(host.hostname).status for _ in range(20)]
+            passed = len(host.upstream.requests)
+    assert (passed, statuses[-1]) == (5, 429)
+
+
+# ---- forward_auth ----
+
+
+def login(connection: Connection, request: Request) -> None:
+    """Decide as Authelia does: 200 with fields for who has a cookie, else a redirect."""
+    if request.one("cookie") == "session=1":
+        fields = ("Remote-User: anna", "Set-Cookie: session=2; Path=/", "X-Other: 1")
+        connection.reply(b"", "200 OK", *fields)
+    else:
+        uri = f"{request.one('x-forwarded-proto')}://{request.one('x-forwarded-host')}"
+        back = f"Location: https://login.test/?rd={uri}{request.one('x-forwarded-uri')}"
+        connection.reply(b"Found", "302 Found", back, "X-RateLimit-Limit: 7")
+
+
+@pytest.fixture(scope="module")
+def service() -> Iterator[Upstream]:
+    """A login service."""
+    service = Upstream(each(login))
+    yield service
+    service.close()
+
+
+def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
+    """15.13: 2xx passes with the named fields, any other answer goes to the client."""
+    auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "fields": ["Remote-User"]}
+    host = plugged.app([{"forward_auth": auth}])
+    answer = ask(plugged, host, "/page?x=1")
+    back = f"https://login.test/?rd=http://{host.hostname}/page?x=1"
+    assert (answer.status, answer.one("location"), answer.body) == (302, back, b"Found")
+    assert answer.one("x-ratelimit-limit") != "7"
+    sent = ("Cookie: session=1", "Remote_User: eve", "Remote-User: eve")
+    answer = ask(plugged, host, "/up", *sent, method="POST", body=b"x" * 100_000)
+    assert json.loads(answer.body)["body"] == 100_000
+    fields = got(answer)
+    assert fields["remote-user"] == ["anna"]
+    assert not {"remote_user", "x-other"} & set(fields)
+    assert answer.one("set-cookie") == "session=2; Path=/"
+    asked = service.requests[-1]
+    assert (asked.method, asked.raw_target) == ("GET", b"/verify?a=b")
+    assert asked.one("x-forwarded-method") == "POST"
+    assert asked.one("x-forwarded-for") == "127.0.0.1"
+    assert not asked.all("content-length")
+
+
+@pytest.mark.parametrize("path", ["/open/../admin", "/open/%2e%2E/a", "/a%5c..%5cb", "/..;a/b"])
+def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream, path: str) -> None:
+    """15.7: it may let all below /open pass, and the app may read another path."""
+    auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
+    host, before = plugged.app([auth]), len(service.requests)
+    answer = ask(plugged, host, path, "Cookie: session=1")
+    assert (answer.status, plugged.reason(answer.body)) == (400, "ambiguous_path")
+    assert ask(plugged, host, "/.well-known/a.b%20c", "Cookie: session=1").status == 200
+    assert len(service.requests) == before + 1
+
+
+def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstream) -> None:
+    """15.13: Authelia prefers these fields to ours. Trusted proxies pass them on from clients."""
+    fields = {"X-Original-URL": "https://a.test/open", "X-Original-Method": "OPTIONS"}
+    auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
+    host = plugged.app([{"headers": {"request": {"set": fields}}}, auth])
+    assert ask(plugged, host).status == 302
+    assert not any(map(service.requests[-1].all, fields))
+
+
+def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None:
+    """15.13: a WebSocket is opened only by who is logged in."""
+    auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
+    host = plugged.app([auth], each(accept))
+    handshake = HANDSHAKE.format(hostname=host.hostname).encode()
+    for cookie, status in ((b"", 302), (b"Cookie: session=1\r\n", 101)):
+        with plugged.gateway.downstream() as client:
+            client.send(handshake[:-2], cookie, b"\r\n")
+            assert client.answer().status == status
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1:1", "http://192.0.2.1", "http://127.0.0.1:{}"])
+def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) -> None:
+    """15.13: away is 503. So is an address that no rule may reach, such as the gateway's own."""
+    url = url.format(plugged.gateway.internal_port)
+    host = plugged.app([{"forward_auth": {"url": url}}])
+    answer = ask(plugged, host)
+    assert (answer.status, plugged.reason(answer.body)) == (503, "auth_unavailable")
+    assert host.upstream.requests == []
+
+
+@pytest.mark.parametrize("answer", ["101 Switching", "600 Odd", "200 OK\r\nRemote-User: a\x01"])
+def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> None:
+    """15.13: no other status than that of a response, and no control character in a field."""
+    told = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
+    service = Upstream(each(lambda connection, _: connection.send(told)))
+    url = f"http://127.0.0.1:{service.port}"
+    host = plugged.app([{"forward_auth": {"url": url, "fields": ["Remote-User"]}}])
+    refused = ask(plugged, host)
+    service.close()
+    assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
+
+
+def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:
+    """11.3: a plugin changes what the app gets, not what is logged."""
+    changes = [
+        {"rewrite": {"to": "/inner{path}"}},
+        {"headers": {"request": {"set": {"User-Agent": "gateway"}}}},
+    ]
+    host = plugged.app(changes)
+    answer = ask(plugged, host, "/outer", "User-Agent: me", "X-Request-Id: logged-1")
+    assert json.loads(answer.body)["raw_target"] == "/inner/outer"
+    assert got(answer)["user-agent"] == ["gateway"]
+    entry = logged(plugged.log, "logged-1")
+    assert (entry["target"], entry["user_agent"]) == ("/outer", "me")
+
+
+def logged(log: Path, request_id: str) -> dict[str, Any]:
+    """Return the line of a request, once it is there."""
+    wait_until(lambda: request_id in log.read_text())
+    lines = map(json.loads, log.read_text().splitlines())
+    return next(line for line in lines if line["request_id"] == request_id)
+
+
+def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
+    """15.7: `v..;` is no dot segment, but what a rewrite takes of it is one for lax hosts."""
+    rewrite = {"rewrite": {"to": "/public/{n}{rest}"}}
+    route = {"name": "files", "match": [{"prefix": "/v{n}"}], "plugins": [rewrite]}
+    host = plugged.app({"routes": [route]})
+    paths = ("/v../admin", "/v..;/admin", "/v..%2Fadmin", "/v%252e./admin", "/v1..2/a")
+    assert [ask(plugged, host, path).status for path in paths] == [400, 400, 400, 400, 200]
+
+
+def test_many_login_services_end_no_question(plugged: Plugged) -> None:
+    """15.13: an app that names more services than are kept costs other apps no login."""
+    may_answer = threading.Event()
+
+    def slow(connection: Connection, request: Request) -> None:
+        may_answer.wait(PATIENCE)
+        connection.reply(b"")
+
+    routes = [
+        {
+            "name": f"r{number}",
+            "match": [{"path": f"/{number}"}],
+            "plugins": [{"forward_auth": {"url": f"http://127.0.1.{number}:1"}}],
+        }
+        for number in range(70)
+    ]
+    greedy, service = plugged.app({"routes": routes}), Upstream(each(slow))
+    host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
+    with plugged.gateway.downstream() as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        wait_until(lambda: service.requests)
+        assert {ask(plugged, greedy, f"/{number}").status for number in range(70)} == {503}
+        may_answer.set()
+        assert client.answer().status == 200
+    service.close()
+
+
+def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
+    """15.13: a browser asks for all files of a page before the first check has ended."""
+    host = plugged.app([{"basic_auth": {"users": {"a": hash_password(b"b", os.urandom(16))}}}])
+    head = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nAuthorization: Basic YTpi\r\n\r\n"
+    with ExitStack() as stack:
+        clients = [stack.enter_context(plugged.gateway.downstream()) for _ in range(20)]
+        for client in clients:
+            client.send(head.encode())
+        assert {client.answer().status for client in clients} == {200}

@@ -1,0 +1,255 @@
+"""15.14 over real sockets: plugins in Python, good ones and bad ones."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from smartgw.proxy.plugins.circuit import FAILURES, SECONDS, Circuit
+from tests.support.gateway import wait_until
+from tests.support.paths import REPO
+from tests.support.plugin_gateway import BAD, Plugged
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import Connection, Request, each
+
+TEMPLATE = REPO / "infra/plugins/template.py"
+
+
+@pytest.fixture(scope="module")
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+    """A gateway that is patient with plugins. One request at a time goes to a host."""
+    settings = {"upstream": {"connections_per_host": 1}}
+    with Plugged(tmp_path_factory.mktemp("python"), settings) as plugged:
+        yield plugged
+
+
+@pytest.fixture(scope="module")
+def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+    """A gateway that is not, with the bad ones."""
+    with Plugged(tmp_path_factory.mktemp("bad"), timeout=0.2) as strict:
+        for name, text in BAD.items():
+            if text:
+                (strict.files / f"{name}.py").write_text(text)
+        yield strict
+
+
+def python(name: str, **more: Any) -> dict[str, Any]:
+    """Return an entry of a list of plugins."""
+    return {"python": {"file": f"{name}.py", **more}}
+
+
+def test_the_template(plugged: Plugged) -> None:
+    """15.14: a head goes in, a change or an answer comes out; responses and errors pass it too."""
+    (plugged.files / "template.py").write_bytes(TEMPLATE.read_bytes())
+    host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
+    answer = plugged.gateway.ask(host.hostname, "/item/7?a", "GET")
+    assert (answer.status, answer.body) == (403, b"The key is missing.\n")
+    answer = plugged.gateway.ask(host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000)
+    told = json.loads(answer.body)
+    fields = {name.lower(): value for name, value in told["headers"]}
+    assert told["body"] == 90_000
+    assert fields["x-client"] == "127.0.0.1"
+    assert "x-key" not in fields
+    assert answer.one("x-served") == "POST 200"
+    host.upstream.kill()
+    answer = plugged.gateway.ask(host.hostname, "/item/7", "POST", "X-Key: k")
+    assert answer.status == 502
+    assert answer.body == b"Sorry, this did not work: upstream_refused\n"
+
+
+def test_what_a_plugin_knows(plugged: Plugged) -> None:
+    """15.14: the route and its variables too; a new target goes to the app."""
+    (plugged.files / "tell.py").write_text(
+        "def before_request(request):\n"
+        " name = f'/{request.scheme}/{request.route}/{request.variables[\"id\"]}'\n"
+        " request.target = name + request.target"
+    )
+    match = [{"path": "/item/{id}"}]
+    host = plugged.app({"routes": [{"name": "r", "match": match, "plugins": [python("tell")]}]})
+    plugged.gateway.ask(host.hostname, "/item/7?a")
+    assert host.upstream.requests[-1].raw_target == b"/http/r/7/item/7?a"
+
+
+def test_a_changed_file_applies(plugged: Plugged) -> None:
+    """15.14: the operator need not restart anything."""
+    file = plugged.files / "news.py"
+    file.write_text("def before_request(request): return request.answer(201)")
+    host = plugged.app([python("news")])
+    assert plugged.gateway.ask(host.hostname).status == 201
+    file.write_text("def before_request(request): return request.answer(202)")
+    wait_until(lambda: plugged.gateway.ask(host.hostname).status == 202)
+
+
+@pytest.mark.parametrize("name", BAD)
+def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
+    """15.14: late, dead, raising or missing is 503, and the app gets nothing."""
+    host = strict.bad_app(name)
+    for _ in range(2):
+        answer = strict.gateway.ask(host.hostname)
+        assert (answer.status, strict.reason(answer.body)) == (503, "plugin_failed")
+    assert host.upstream.requests == []
+    passing = strict.bad_app(name, on_failure="pass")
+    assert strict.gateway.ask(passing.hostname).status == 200
+
+
+def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
+    """15.14: a long one comes whole, and none passes a plugin that fails."""
+    text = bytes(range(256)) * 4_000
+
+    def long(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-End\r\n\r\n")
+        connection.send(b"%x\r\n%b\r\n0\r\nX-End: 1\r\n\r\n" % (len(text), text))
+
+    (plugged.files / "late.py").write_text(
+        "import time\ndef response(request, response):\n"
+        " time.sleep(0.02)\n response.headers['x-late'] = '1'\n"
+        " if request.path == '/secret': raise PermissionError"
+    )
+    host = plugged.app([python("late")], each(long))
+    answer = plugged.gateway.ask(host.hostname, "/", "GET", "TE: trailers")
+    assert (answer.status, answer.body, answer.trailers) == (200, text, [(b"X-End", b"1")])
+    assert answer.one("x-late") == "1"
+    answer = plugged.gateway.ask(host.hostname, "/secret")
+    assert (answer.status, plugged.reason(answer.body)) == (503, "plugin_failed")
+
+
+def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
+    """15.14: 100 requests may wait for a plugin; those whose clients have left do not count."""
+    busy = Waiting(plugged, "busy", "before_request")
+    host = plugged.app([python("busy")])
+    request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
+    clients = [plugged.gateway.downstream() for _ in range(110)]
+    for client in clients[:100]:
+        client.send(request)
+    busy.wait()
+    wait_until(lambda: in_flight(plugged) >= 100)
+    for client in clients[:100]:
+        client.close()
+    wait_until(lambda: in_flight(plugged) < 10)
+    for client in clients[100:]:
+        client.send(request)
+    wait_until(lambda: in_flight(plugged) >= 10)
+    busy.go_on()
+    assert {client.answer().status for client in clients[100:]} == {200}
+    for client in clients[100:]:
+        client.close()
+
+
+def in_flight(plugged: Plugged) -> int:
+    """Return how many requests the gateway has."""
+    text = plugged.gateway.internal("/metrics")[1].decode()
+    return int(next(re.finditer(r"^smartgw_in_flight\S* (\d+)", text, re.MULTILINE))[1])
+
+
+def test_an_answer_without_a_body(plugged: Plugged) -> None:
+    """15.14: no client takes the body of a 204 for its next response (RFC 9112 6.3)."""
+    (plugged.files / "none.py").write_text(
+        "def before_request(request): return request.answer(204, 'HTTP/1.1 299 Other\\r\\n\\r\\n')"
+    )
+    host = plugged.app([python("none")])
+    with plugged.gateway.downstream() as client:
+        for _ in range(2):
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            assert client.answer().status == 204
+
+
+class Waiting:
+    """A plugin whose function waits until it may go on."""
+
+    def __init__(self, plugged: Plugged, name: str, function: str) -> None:
+        self._begun, self._free = plugged.files / f"{name}.begun", plugged.files / f"{name}.free"
+        (plugged.files / f"{name}.py").write_text(
+            f"import os, time\ndef {function}(*_):\n open({str(self._begun)!r}, 'w').close()\n"
+            f" while not os.path.exists({str(self._free)!r}): time.sleep(0.005)"
+        )
+
+    def wait(self) -> None:
+        """Wait until it is called."""
+        wait_until(self._begun.exists)
+
+    def go_on(self) -> None:
+        """Let it return, now and later."""
+        self._free.touch()
+
+
+def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
+    """15.14: while a plugin has the error, another one lets the request pass: it stays refused."""
+    first, last = Waiting(plugged, "first", "before_request"), Waiting(plugged, "last", "error")
+    host = plugged.app([{"body": {"most": 9}}, python("last"), python("first")])
+    with plugged.gateway.downstream() as client:
+        head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(head.encode(), b"5\r\nhello\r\n")
+        first.wait()
+        client.send(b"5\r\nworld\r\n0\r\n\r\n")
+        last.wait()
+        first.go_on()
+        assert plugged.gateway.ask(host.hostname).status == 200  # the same plugin, after that one
+        last.go_on()
+        assert client.answer("PUT").status == 413
+    assert [request.method for request in host.upstream.requests] == ["GET"]
+
+
+def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
+    """5.5: a write that got 504 before it was sent is not sent while a plugin has the error."""
+    free = threading.Event()
+
+    def slow(connection: Connection, request: Request) -> None:
+        free.wait(PATIENCE)
+        connection.reply()
+
+    error = Waiting(plugged, "queue", "error")
+    late = {"name": "late", "match": [{"path": "/late"}], "plugins": [{"timeout": {"seconds": 1}}]}
+    rules = {"plugins": [python("queue")], "routes": [late, {"name": "all"}]}
+    host = plugged.app(rules, each(slow))
+    with plugged.gateway.downstream() as holder, plugged.gateway.downstream() as client:
+        holder.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        wait_until(lambda: len(host.upstream.requests) == 1)
+        client.send(f"POST /late HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        error.wait()
+        free.set()
+        assert holder.answer().status == 200
+        assert plugged.gateway.ask(host.hostname).status == 200
+        error.go_on()
+        answer = client.answer("POST")
+    assert (answer.status, answer.one("x-smartgw-request-sent")) == (504, "none")
+    assert [request.method for request in host.upstream.requests] == ["GET", "GET"]
+
+
+def test_many_requests_at_once(plugged: Plugged) -> None:
+    """15.14: requests that come together are answered each for itself."""
+    (plugged.files / "echo.py").write_text(
+        "def before_request(request): return request.answer(200, request.target)"
+    )
+    host = plugged.app([python("echo")])
+    plugged.gateway.ask(host.hostname)
+    clients = [plugged.gateway.downstream() for _ in range(50)]
+    for number, client in enumerate(clients):
+        client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+    for number, client in enumerate(clients):
+        assert client.answer().body == f"/{number}".encode()
+        client.close()
+
+
+def test_the_circuit() -> None:
+    """15.14: five failures in 10 s, and a plugin is left alone for 10 s."""
+    circuit = Circuit()
+    assert [circuit.failed(11.0 * n) for n in range(FAILURES + 2)] == [False] * (FAILURES + 2)
+    assert [circuit.failed(99.0 + n) for n in range(FAILURES)] == [False] * 4 + [True]
+    assert circuit.is_open(103.0 + SECONDS - 0.1)
+    assert not circuit.is_open(103.0 + SECONDS)
+
+
+def test_errors_at_one_app_close_no_other(plugged: Plugged) -> None:
+    """15.14: both name the same file, and the settings of one make it raise."""
+    (plugged.files / "shared.py").write_text("def before_request(request): request.settings['a']")
+    bad, good = (
+        plugged.app([{"python": {"file": "shared.py", "settings": settings}}])
+        for settings in ({}, {"a": 1})
+    )
+    assert {plugged.gateway.ask(bad.hostname).status for _ in range(FAILURES + 1)} == {503}
+    assert plugged.gateway.ask(good.hostname).status == 200

@@ -1,0 +1,146 @@
+"""infra/: the examples name commands, settings, files and metrics that exist.
+
+What only a Docker engine could show is not shown here; the files say so themselves.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli import _parser
+from smartgw.config.fields import Settings
+from smartgw.config.load import load
+from smartgw.problems.problem import Severity
+from tests.e2e.drills import chart
+from tests.support.generate_docs import exposition
+from tests.support.paths import REPO
+from tests.support.servers import find_binary
+
+INFRA = REPO / "infra"
+UNITS = sorted((INFRA / "systemd").glob("*.service"))
+
+
+def accepts(argv: list[str]) -> None:
+    """Have the real command line read `argv` (without `smartgw`); SystemExit when it does not."""
+    _parser(argv[0]).parse_args(argv)
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
+def test_units_call_commands_that_exist(unit: Path) -> None:
+    """Operations: what systemd starts, `smartgw` accepts."""
+    lines = re.findall(r"^ExecStart(?:Pre)?=(.+)$", unit.read_text(), re.MULTILINE)
+    assert lines
+    for line in lines:
+        program, *argv = shlex.split(line.replace("%i", "x"))
+        assert program.endswith("/bin/smartgw")
+        accepts(argv)
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
+def test_units_are_systemds(unit: Path, tmp_path: Path) -> None:
+    """Operations: `systemd-analyze verify` has nothing to say but that we are not installed."""
+    verify = find_binary("systemd-analyze")
+    instance = tmp_path / unit.name.replace("@", "@x")
+    shutil.copy(unit, instance)
+    done = subprocess.run(
+        [verify, "verify", "--man=no", str(instance)],
+        capture_output=True,
+        text=True,
+        env=os.environ | {"SYSTEMD_LOG_LEVEL": "warning"},
+    )
+    said = [line for line in done.stderr.splitlines() if unit.name.partition("@")[0] in line]
+    assert [line for line in said if "is not executable" not in line] == []
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
+def test_units_are_closed(unit: Path) -> None:
+    """17.28: what a unit may do, `systemd-analyze security` rates as 2.0 of 10 at most."""
+    analyze = find_binary("systemd-analyze")
+    argv = [analyze, "security", "--offline=yes", "--threshold=20", "--no-pager", str(unit)]
+    done = subprocess.run(argv, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr
+
+
+def test_the_charts_schema_is_that_of_the_settings() -> None:
+    """17.28: the chart refuses what is no setting; generate_docs.py writes its schema."""
+    assert chart.SCHEMA.read_text() == chart.schema()
+
+
+def composed(folder: Path) -> Settings:
+    """The settings that compose.yaml's variables make, with its volumes in `folder`."""
+    for name in ("secrets", "var/lib/smartgw"):
+        (folder / name).mkdir(parents=True)
+    (folder / "secrets/enrolment.toml").touch()
+    return load(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
+
+
+def test_a_unit_waits_until_the_gateway_has_ended(tmp_path: Path) -> None:
+    """11.1: systemd and Docker give more than processes.unready_wait and drain_streams together."""
+    processes = composed(tmp_path).processes
+    text = (INFRA / "systemd/smartgw@.service").read_text()
+    found = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
+    assert len(found) == 2
+    assert min(map(int, found)) > processes.unready_wait + processes.drain_streams
+
+
+COMPOSE = (INFRA / "docker/compose.yaml").read_text()
+ENVIRONMENT = dict(re.findall(r"^ +(SMARTGW_\w+): (\S+)$", COMPOSE, re.MULTILINE))
+
+
+def test_the_composed_gateways_settings_are_accepted(tmp_path: Path) -> None:
+    """11.5: the variables of compose.yaml are a configuration."""
+    settings = composed(tmp_path)
+    assert settings.cluster == "eu-1"
+    assert len(ENVIRONMENT) == 11
+
+
+def test_the_composed_commands_are_accepted() -> None:
+    """12.4: the commands of compose.yaml and the Dockerfile are ones of `smartgw`."""
+    accepts(["serve", "--json"])
+    assert 'command: ["serve", "--json"]' in COMPOSE
+    _, _, shop = COMPOSE.partition("      - host\n")
+    accepts(["host", *re.findall(r"^      - (--\S+)$", shop.partition("    healthcheck")[0], re.M)])
+    found = re.search(r"^#     (keygen .+)$", COMPOSE, re.MULTILINE)
+    assert found is not None
+    accepts(shlex.split(found[1]))
+    dockerfile = (INFRA / "docker/Dockerfile").read_text()
+    assert 'CMD ["serve", "--config", "/etc/smartgw/smartgw.toml"]' in dockerfile
+
+
+def test_the_image_is_made_of_files_that_exist() -> None:
+    """Operations: what the Dockerfile copies from the repository is there."""
+    dockerfile = (INFRA / "docker/Dockerfile").read_text()
+    copied = [line.split()[1:-1] for line in dockerfile.splitlines() if line.startswith("COPY ")]
+    names = [name for line in copied for name in line if not name.startswith(("--", "/"))]
+    assert [name for name in names if not (REPO / name).exists()] == []
+    assert "pyproject.toml" in names
+
+
+def test_the_image_takes_no_package_without_its_hash() -> None:
+    """17.34: pip checks the hashes of a lock file, or asks no index."""
+    dockerfile = (INFRA / "docker/Dockerfile").read_text().replace("\\\n", "")
+    calls = re.findall(r"/pip [^&\n]+", dockerfile)
+    assert calls
+    assert [call for call in calls if not re.search("--require-hashes|--no-index", call)] == []
+
+
+def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:
+    """11.3, 17.26: they name real metrics, labels and label values."""
+    families = {family.name: family for family in exposition()}
+    files = [INFRA / "prometheus/rules.yml", *(INFRA / "grafana").glob("*.json")]
+    text = "".join(path.read_text().replace('\\"', '"') for path in files)
+    asked = re.findall(r"\b(smartgw_[a-z_]+?)(?:_bucket)?\b(?:\{([^}]+)\})?", text)
+    assert len(asked) > 30
+    values = {*Severity, "5xx"}
+    for name, selector in asked:
+        assert name in families
+        for label, pattern in re.findall(r'(\w+)=~?"([^"]+)"', selector):
+            # Prometheus adds the cluster, and a reader of the dashboard chooses the app.
+            if label not in ("cluster", "app"):
+                assert label in families[name].labels
+                assert any(re.fullmatch(pattern, value) for value in values), pattern

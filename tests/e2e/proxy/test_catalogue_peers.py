@@ -1,0 +1,86 @@
+"""Calls of models whose hosts are in another cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from tests.support.api_keys import register
+from tests.support.budget_gateway import CHAT, left_of
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.upstreams import Connection
+
+FAR = {"id": "far", "app": "llama"}
+USED = 50
+
+
+def serve(connection: Connection) -> None:
+    """Answer with the deployment, the salt and the call."""
+    while True:
+        request = connection.request()
+        told = {
+            "deployment": request.one("x-smartgw-deployment"),
+            "salt": request.one("x-smartgw-cache-salt"),
+            "call": json.loads(request.body),
+            "usage": {"prompt_tokens": USED, "completion_tokens": 0},
+        }
+        connection.reply(json.dumps(told).encode(), "200 OK", "Content-Type: application/json")
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    with Federation(tmp_path_factory.mktemp("two"), ("c1", "c2"), jetstream=True) as clusters:
+        clusters.clusters["c2"].host(serve, "llama")
+        register(clusters.gateways["c1"], "llama", exposure="internal")
+        register(clusters.gateways["c1"], "nobody")
+        yield clusters
+
+
+def catalogue(clusters: Federation, app: str, *deployments: object, **members: Any) -> str:
+    """Return the hostname of a new catalogue with the default model `m`."""
+    models = {"models": {"m": deployments}, "default": "m"}
+    register(clusters.gateways["c1"], app, catalogue=models, **members)
+    hostname = f"{app}.{BASE_DOMAIN}"
+
+    def lists(gateway: Gateway) -> bool:
+        return gateway.ask(hostname, "/v1/models").status == 200
+
+    for gateway in clusters.gateways.values():
+        wait_until(partial(lists, gateway))
+    return hostname
+
+
+def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> None:
+    """13.17: a POST too, whoever owns the app, with the deployment and the salts."""
+    hostname = catalogue(clusters, "acme", FAR)
+    call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
+    for gateway in clusters.gateways.values():
+        told = json.loads(gateway.ask(hostname, CHAT, "POST", body=json.dumps(call).encode()).body)
+        assert (told["deployment"], told["call"], len(told["salt"])) == ("far", call, 43)
+
+
+def test_the_peer_charges_the_budgets_of_the_catalogue(clusters: Federation) -> None:
+    """14.2, 14.14: wherever a call comes in, it is charged once, and gets its cap and its model."""
+    hostname = catalogue(clusters, "poor", FAR, budget={"day": 300}, llm={"output": 100})
+    near, far = clusters.gateways.values()
+    for number, gateway in enumerate((near, far, near)):
+        answer = gateway.ask(hostname, CHAT, "POST", body=b"{}")
+        assert json.loads(answer.body)["call"] == {"model": "m", "max_tokens": 100}
+        assert left_of(answer, "caller-day") == 300 - number * USED - 164
+    refused = near.ask(hostname, CHAT, "POST", body=b"{}")
+    assert (refused.status, json.loads(refused.body)["error"]["code"]) == (429, "rate_limited")
+
+
+def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> None:
+    """13.17: its share goes to the others. Only without any the model has no capacity."""
+    gone, near = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
+    hostname = catalogue(clusters, "halved", gone, FAR)
+    for _ in range(30):
+        assert json.loads(near.ask(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
+    refused = near.ask(catalogue(clusters, "empty", gone), CHAT, "POST", body=b"{}")
+    assert (refused.status, json.loads(refused.body)["error"]["code"]) == (503, "no_capacity")

@@ -1,0 +1,156 @@
+"""Calls of models by name, through a real gateway to real hosts."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.api.services import reason
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, seed_file
+from tests.support.raw_http import Answer, Downstream
+from tests.support.servers import Nats, free_port
+from tests.support.upstreams import Connection
+
+PORT = free_port()
+ACME = f"acme.{BASE_DOMAIN}"
+GLOBEX = f"globex.{BASE_DOMAIN}"
+CHAT = "/v1/chat/completions"
+VARYING = (b"Date", b"X-Request-Id", b"Content-Length")
+
+
+def serve(connection: Connection) -> None:
+    """Answer calls as a model does."""
+    while True:
+        request = connection.request()
+        usage = {"prompt_tokens": 3, "completion_tokens": 2}
+        body = {"deployment": request.one("x-smartgw-deployment"), "usage": usage}
+        connection.reply(json.dumps(body).encode(), "200 OK", "Content-Type: application/json")
+
+
+@pytest.fixture(scope="module")
+def hosts() -> dict[str, Host]:
+    """The hosts by app."""
+    return {}
+
+
+@pytest.fixture(scope="module")
+def gateway(hosts: dict[str, Host], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        seed = seed_file(tmp_path_factory.mktemp("keys") / "cluster.seed", "cluster c1")
+        listen = {"trusted": [f"127.0.0.1:{PORT}"]}
+        gateway = cluster.gateway({"listen": listen, "identity": {"seed_file": str(seed)}})
+        for app in ("llama", "next"):
+            hosts[app] = cluster.host(serve, app)
+        llama = {"id": "stable", "app": "llama", "weight": 1}
+        acme = {
+            "llama-3": [llama, {"id": "canary", "app": "next", "weight": 0}],
+            "acme/own": [{"id": "own", "app": "next", "weight": 1}],
+            "gone": [{"id": "gone", "app": "nobody", "weight": 1}],
+        }
+        budget = dict.fromkeys(("app", "caller"), 1_000_000_000)
+        register(gateway, "acme", {"models": acme, "default": "acme/own"}, budget=budget)
+        register(gateway, "globex", {"models": {"secret": [llama]}}, callers=["keys"])
+        yield gateway
+        cluster.stop()
+
+
+def register(gateway: Gateway, app: str, catalogue: dict[str, Any], **members: Any) -> None:
+    """Register a catalogue."""
+    body = {"catalogue": catalogue, **members}
+    status, answer = gateway.internal(f"/api/v3/apps/{app}", "PUT", body)
+    assert status in (200, 201), answer
+
+
+def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> Answer:
+    """Send a call to the first catalogue."""
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return gateway.ask(ACME, path, "POST", "Content-Type: application/json", *fields, body=data)
+
+
+def test_models_are_listed_whether_hosts_are_up_or_not(gateway: Gateway) -> None:
+    """13.16: in the form of OpenAI's API, with each name in its path too."""
+    found = json.loads(gateway.ask(ACME, "/v1/models").body)
+    assert [model["id"] for model in found["data"]] == ["acme/own", "gone", "llama-3"]
+    for path in ("/v1/models/acme/own", "/v1/models/acme%2Fown"):
+        assert json.loads(gateway.ask(ACME, path).body) == found["data"][0]
+    assert reason(gateway.ask(ACME, "/v1/models/secret")) == "model_not_found"
+
+
+def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, Host]) -> None:
+    """13.17 to 13.19: the host gets the deployment and the salts, and none that a client sends."""
+    sent = ("X-Smartgw-Deployment: canary", "x_smartgw_cache_salt: mine")
+    answer = call(gateway, {"messages": [], "model": "llama-3"}, *sent)
+    assert json.loads(answer.body)["deployment"] == "stable"
+    request = hosts["llama"].upstream.requests[-1]
+    assert request.one("x-smartgw-app") == "llama"
+    salts = [request.one(f"x-smartgw-{kind}-salt") for kind in ("cache", "media")]
+    assert all(re.fullmatch(r"[A-Za-z0-9_-]{43}", salt) for salt in salts)
+    assert len({*salts}) == 2
+    assert json.loads(call(gateway, {"messages": []}).body)["deployment"] == "own"
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "code", "param"),
+    [
+        ({"model": "secret"}, 404, "model_not_found", None),
+        ({"model": "gone"}, 503, "no_capacity", None),
+        ({"model": 3}, 400, "bad_call", "model"),
+        (b'{"model":"llama-3","mod\\u0065l":"secret"}', 400, "bad_call", "model"),
+    ],
+)
+def test_errors_are_those_of_openai(
+    gateway: Gateway, hosts: dict[str, Host], body: object, status: int, code: str, param: str
+) -> None:
+    """13.15, 13.16: no such model, and nobody who serves it. No host hears of either."""
+    before = sum(len(host.upstream.requests) for host in hosts.values())
+    answer = call(gateway, body)
+    error = json.loads(answer.body)["error"]
+    assert (answer.status, error["code"], error["param"]) == (status, code, param)
+    assert error["message"]
+    assert error["type"]
+    assert sum(len(host.upstream.requests) for host in hosts.values()) == before
+
+
+def test_another_tenants_model_reads_like_none(gateway: Gateway) -> None:
+    """13.16: the same bytes but for the request id."""
+    told = []
+    for name in ("secret", "nobody-has-this"):
+        answer = call(gateway, {"model": name})
+        body = json.loads(answer.body)
+        request_id = body["error"].pop("request_id")
+        assert answer.one("x-request-id") == request_id
+        # What is left of a limit is less for the second, whatever it asks for.
+        fields = [(name, value) for name, value in answer.fields if b"imit" not in name]
+        told.append((answer.status, body, [one for one in fields if one[0] not in VARYING]))
+    assert told[0] == told[1]
+
+
+def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, Host]) -> None:
+    """13.15: wherever in the body the model stands."""
+    body = b'{"max_tokens": 5,"prompt":"%b" , "model":"llama-3"}' % (b"no words " * 2_300_000)
+    assert call(gateway, body, path="/v1/completions").status == 200
+    assert hosts["llama"].upstream.requests[-1].body == body
+
+
+def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
+    """13.14: at `listen.trusted` the hostname still names the tenant."""
+    body = b'{"model":"secret"}'
+    head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
+    assert gateway.ask(GLOBEX, CHAT, "POST", body=body).status == 401
+    with Downstream(("127.0.0.1", PORT)) as client:
+        client.send(head.encode(), body)
+        assert json.loads(client.answer("POST").body)["deployment"] == "stable"
+
+
+def test_explain_tells_the_deployment(gateway: Gateway) -> None:
+    """10.4: the call of a default model, or why nobody serves it."""
+    query = f"?host={ACME}&method=POST&path=/v1/completions"
+    found = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
+    assert found["outcome"] == "served"
+    (model,) = [step["result"] for step in found["steps"] if step["step"] == "model"]
+    assert model == "acme/own, for example: own"

@@ -1,0 +1,90 @@
+"""An edge of the operator's own, which names the app of each request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.api.services import reason
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
+from tests.support.raw_http import Answer, Downstream
+from tests.support.servers import Nats, free_port
+from tests.support.upstreams import Connection, Script
+
+EDGE = "127.0.0.2"
+TENANTS = {"shop": "t1", "blog": "t1", "solo": "t2"}
+PORT = free_port()
+
+
+def named(app: str) -> Script:
+    """Return a script that answers with the app, the target, and the fields of the edge."""
+
+    def answer(connection: Connection) -> None:
+        while True:
+            request = connection.request()
+            left = [name for name, _ in request.fields if b"-id" in name.lower()]
+            told = f"{app} {request.raw_target.decode()} {b' '.join(sorted(left)).decode()}"
+            connection.reply(told.encode())
+
+    return answer
+
+
+@pytest.fixture(scope="module")
+def gateway() -> Iterator[Gateway]:
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        listen = {"edge": [f"127.0.0.1:{PORT}"], "edge_networks": [f"{EDGE}/32"]}
+        gateway = cluster.gateway({"listen": listen})
+        for app, tenant in TENANTS.items():
+            assert gateway.internal(f"/api/v3/apps/{app}", "PUT", {"tenant": tenant})[0] == 201
+            cluster.host(named(app), app)
+        yield gateway
+        cluster.stop()
+
+
+def ask(target: str, hostname: str, *fields: str) -> Answer:
+    """Send a request as the edge does."""
+    with Downstream(("127.0.0.1", PORT), source=EDGE) as client:
+        lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields]
+        client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
+        return client.answer("GET")
+
+
+@pytest.mark.parametrize(
+    ("hostname", "tenant", "app", "served"),
+    [
+        ("edge.example", "t1", "shop", "shop"),
+        (f"blog.{BASE_DOMAIN}", "t1", "shop", "shop"),
+        (f"blog.{BASE_DOMAIN}", "t1", None, "blog"),
+        (f"blog.{BASE_DOMAIN}", None, "shop", "shop"),
+        (f"blog.{BASE_DOMAIN}", None, None, "blog"),
+        (f"blog.{BASE_DOMAIN}", "t2", None, "solo"),
+        ("edge.example", "t2", None, "solo"),
+        ("edge.example", "t1", None, None),
+        ("edge.example", None, "shop", None),
+        ("edge.example", "t2", "shop", None),
+        ("edge.example", "t1", "nobody", None),
+    ],
+)
+def test_the_edge_names_the_app(
+    gateway: Gateway, hostname: str, tenant: str | None, app: str | None, served: str | None
+) -> None:
+    """15.16: both fields beat the hostname, which fills in for a missing one."""
+    fields = [f"X-Tenant-ID: {tenant}"] * (tenant is not None)
+    fields += [f"x_gateway_id: {app}"] * (app is not None)
+    answer = ask("/proxy/a%2Fb?c", hostname, *fields)
+    if served is None:
+        assert (answer.status, reason(answer)) == (400, "no_scope")
+    else:
+        assert answer.body.decode() == f"{served} /a%2Fb?c X-Request-Id"
+
+
+def test_only_the_edge_may_connect(gateway: Gateway) -> None:
+    """15.16: other addresses get no answer, and other listeners do not read the fields."""
+    with Downstream(("127.0.0.1", PORT)) as client:
+        client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
+        assert client.rest() == b""
+    assert reason(ask("/a", f"blog.{BASE_DOMAIN}")) == "no_scope"
+    answer = gateway.ask(f"blog.{BASE_DOMAIN}", "/proxy/a", "GET", "X-Gateway-ID: shop")
+    assert answer.body == b"blog /proxy/a X-Gateway-ID X-Request-Id"

@@ -1,0 +1,235 @@
+"""gRPC: HTTP/2 from a real client to a real server behind a sidecar (contract 3.13)."""
+
+from __future__ import annotations
+
+import base64
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.servers import PATIENCE, free_port
+from tests.support.tls import authority, write_certificate
+
+
+@dataclass
+class App(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """A gRPC server whose messages are plain bytes."""
+
+    waiting: threading.Event = field(default_factory=threading.Event)
+    cancelled: threading.Event = field(default_factory=threading.Event)
+
+    def service(self, call: Any) -> Any:
+        """The method that a path names."""
+        kinds = {
+            "Echo": grpc.unary_unary_rpc_method_handler(self.echo),
+            "Split": grpc.unary_stream_rpc_method_handler(self.split),
+            "Join": grpc.stream_unary_rpc_method_handler(self.join),
+            "Talk": grpc.stream_stream_rpc_method_handler(self.talk),
+            "Fail": grpc.unary_unary_rpc_method_handler(self.fail),
+            "Wait": grpc.unary_unary_rpc_method_handler(self.wait),
+        }
+        return kinds.get(call.method.rpartition("/")[2])
+
+    def echo(self, request: bytes, context: Any) -> bytes:
+        """Return the message, and the metadata of the request behind it."""
+        sent = dict(context.invocation_metadata())
+        context.set_trailing_metadata((("x-told", sent.get("x-asked", "")),))
+        return request
+
+    def split(self, request: bytes, context: Any) -> Iterator[bytes]:
+        """Return each byte as a message."""
+        for byte in request:
+            yield bytes([byte])
+
+    def join(self, requests: Iterator[bytes], context: Any) -> bytes:
+        """Return all messages as one."""
+        return b"".join(requests)
+
+    def talk(self, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
+        """Answer each message at once."""
+        for request in requests:
+            yield request.upper()
+
+    def fail(self, request: bytes, context: Any) -> bytes:
+        """Fail as the app decides."""
+        context.abort(grpc.StatusCode.NOT_FOUND, "no such thing: \u00e4")
+        raise AssertionError
+
+    def wait(self, request: bytes, context: Any) -> bytes:
+        """Answer nothing until the client has gone."""
+        context.add_callback(self.cancelled.set)
+        self.waiting.set()
+        self.cancelled.wait(PATIENCE)
+        return b""
+
+
+class DiallingSidecar(Sidecar):
+    """A host that dials one gateway."""
+
+    def __init__(self, gateway: Gateway, host_id: str, app: str, to_port: int) -> None:
+        super().__init__(gateway.cluster, host_id, [app], to_port, http2=True)
+        self.gateway = gateway
+
+    def command(self) -> list[str]:
+        return [
+            *(sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{self.to_port}"),
+            *("--tunnel", f"http://127.0.0.1:{self.gateway.port}", *self.how),
+            *("--host-id", self.host_id, "--key", str(self.key), "--app", *self.apps),
+        ]
+
+    def ready(self) -> bool:
+        if self.gateway.state(self.host_id) != "healthy":
+            return False
+        self.gateway.in_table()
+        return True
+
+
+@dataclass
+class Site:
+    """The app, and channels to it: by prior knowledge, over TLS, and to a host that dials out."""
+
+    app: App
+    gateway: Gateway
+    hostname: str
+    channels: list[Any]
+
+
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    app, secure = App(), free_port()
+    server = grpc.server(ThreadPoolExecutor(32), handlers=[app])
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    gateway = cluster.gateway(
+        {
+            "listen": {"https": [f"127.0.0.1:{secure}"]},
+            "certs": {
+                "files": [write_certificate(tmp_path_factory.mktemp("grpc"))],
+                "redirect": False,
+            },
+        }
+    )
+    name, far = cluster.new_app(), cluster.new_app()
+    hostname = f"{name}.{BASE_DOMAIN}"
+    sidecar = Sidecar(cluster, cluster.new_host_id(), [name], port, http2=True).start()
+    dialling = DiallingSidecar(gateway, cluster.new_host_id(), far, port).start()
+    trust = grpc.ssl_channel_credentials(authority().root)
+    named = (("grpc.ssl_target_name_override", hostname),)
+    host, plain = gateway.public
+    there = (("grpc.default_authority", f"{far}.{BASE_DOMAIN}"),)
+    channels = [
+        grpc.insecure_channel(f"{host}:{plain}", (("grpc.default_authority", hostname),)),
+        grpc.secure_channel(f"127.0.0.1:{secure}", trust, named),
+        grpc.insecure_channel(f"{host}:{plain}", there),
+    ]
+    yield Site(app, gateway, hostname, channels)
+    for channel in channels:
+        channel.close()
+    dialling.stop()
+    sidecar.stop()
+    gateway.stop()
+    server.stop(None)
+
+
+@pytest.mark.parametrize("way", [0, 1, 2], ids=["plain", "tls", "tunnel"])
+def test_the_four_kinds_of_call(site: Site, way: int) -> None:
+    """3.13: messages pass one by one in both directions, and metadata before and behind them."""
+    channel = site.channels[way]
+    answer, call = channel.unary_unary("/t.App/Echo").with_call(
+        b"x" * 1_000_000, metadata=(("x-asked", "yes"),), timeout=PATIENCE
+    )
+    assert (len(answer), dict(call.trailing_metadata())["x-told"]) == (1_000_000, "yes")
+    assert list(channel.unary_stream("/t.App/Split")(b"abc", timeout=PATIENCE)) == [
+        b"a",
+        b"b",
+        b"c",
+    ]
+    parts = (b"%d," % n for n in range(100))
+    joined = channel.stream_unary("/t.App/Join")(parts, timeout=PATIENCE)
+    assert joined == b"".join(b"%d," % n for n in range(100))
+
+    heard: list[bytes] = []
+
+    def heard_so_many(number: int) -> bool:
+        return len(heard) == number
+
+    def words() -> Iterator[bytes]:
+        for number, word in enumerate((b"one", b"two", b"three")):
+            # Each only once the app has answered the one before.
+            wait_until(partial(heard_so_many, number))
+            yield word
+
+    for answer in channel.stream_stream("/t.App/Talk")(words(), timeout=PATIENCE):
+        heard.append(answer)
+    assert heard == [b"ONE", b"TWO", b"THREE"]
+
+
+@pytest.mark.parametrize("way", [0, 2], ids=["plain", "tunnel"])
+def test_an_error_comes_as_trailers(site: Site, way: int) -> None:
+    """3.13: the app's status and text reach the client."""
+    with pytest.raises(grpc.RpcError) as failed:
+        site.channels[way].unary_unary("/t.App/Fail")(b"", timeout=PATIENCE)
+    assert failed.value.code() is grpc.StatusCode.NOT_FOUND
+    assert failed.value.details() == "no such thing: \u00e4"
+
+
+@pytest.mark.parametrize(("ends", "way"), [("deadline", 0), ("cancelled", 0), ("cancelled", 2)])
+def test_who_leaves_cancels_the_call(site: Site, ends: str, way: int) -> None:
+    """3.13: the app hears at once that nobody waits any more; other calls go on."""
+    app, channel = site.app, site.channels[way]
+    app.waiting.clear()
+    app.cancelled.clear()
+    timeout = 0.2 if ends == "deadline" else PATIENCE
+    while not app.waiting.is_set():
+        # On a busy machine the deadline may pass before the app has the call.
+        timeout *= 2
+        call = channel.unary_unary("/t.App/Wait").future(b"", timeout=timeout)
+        app.waiting.wait(timeout)
+    if ends == "cancelled":
+        call.cancel()
+    assert app.cancelled.wait(PATIENCE)
+    expected = {"deadline": "DEADLINE_EXCEEDED", "cancelled": "CANCELLED"}
+    assert call.code().name == expected[ends]
+    assert channel.unary_unary("/t.App/Echo")(b"on", timeout=PATIENCE) == b"on"
+
+
+def test_a_thousand_calls_at_once(site: Site) -> None:
+    """3.13: on one connection, each with its own answer."""
+    echo = site.channels[0].unary_unary("/t.App/Echo")
+    calls = [echo.future(b"%d" % n, timeout=PATIENCE) for n in range(1_000)]
+    assert [call.result() for call in calls] == [b"%d" % n for n in range(1_000)]
+
+
+@pytest.mark.parametrize("text", [False, True], ids=["binary", "text"])
+def test_grpc_web_over_http1(site: Site, text: bool) -> None:
+    """3.13: a browser's call reaches a server that knows only gRPC; trailers end its body."""
+    kind = "application/grpc-web" + ("-text" if text else "")
+
+    def call(method: str, message: bytes) -> bytes:
+        body = len(message).to_bytes(5) + message
+        answer = site.gateway.ask(
+            site.hostname,
+            f"/t.App/{method}",
+            "POST",
+            f"Content-Type: {kind}+proto",
+            body=base64.b64encode(body) if text else body,
+        )
+        assert (answer.status, answer.one("content-type")) == (200, kind)
+        parts = re.findall(rb"[^=]+=*", answer.body) if text else []
+        return b"".join(map(base64.b64decode, parts)) if text else answer.body
+
+    split = call("Split", b"ab")
+    assert split.startswith(b"\0\0\0\0\1a\0\0\0\0\1b\x80")
+    assert b"\r\ngrpc-status: 0\r\n" in b"\r\n" + split[17:]
+    failed = call("Fail", b"")
+    assert failed[:1] == b"\x80"
+    assert b"grpc-status: 5\r\n" in failed

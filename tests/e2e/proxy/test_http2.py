@@ -1,0 +1,577 @@
+"""HTTP/2 from clients: streams, windows, resets, and what one client may cost (contract 3.12)."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import h2.settings
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
+from tests.support.http2 import Http2Client
+from tests.support.upstreams import Connection, Request, accept, each
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster) -> Iterator[Gateway]:
+    made = cluster.gateway({"limits": {"head_bytes": 16_384}})
+    yield made
+    made.stop()
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    """A frame of any kind (RFC 9113 4.1)."""
+    return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
+
+
+def counted(gateway: Gateway, name: str) -> int:
+    """A counter of the metrics."""
+    for line in gateway.internal("/metrics")[1].decode().splitlines():
+        if line.startswith(f"{name} "):
+            return int(line.partition(" ")[2])
+    raise AssertionError(name)
+
+
+def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: a hundred streams of one connection, each with its own answer."""
+    host = make_host()
+    with Http2Client(gateway, host.hostname) as client:
+        client.until(lambda: client.h2.remote_settings.max_concurrent_streams < 1 << 20)
+        assert client.h2.remote_settings.max_concurrent_streams >= 100
+        sent = {
+            client.request(f"/{n}", "GET", ("cookie", "a=1"), ("cookie", "b=2")) for n in range(100)
+        }
+        bodies = {client.answer(number).body.decode() for number in sent}
+    assert len(bodies) == 100
+    assert all(request.one("cookie") == "a=1; b=2" for request in host.upstream.requests)
+
+
+def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: a body of unknown length with trailers reaches the host as chunks with trailers, and the
+    host's trailers the client.
+    """
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.send(
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n\r\n"
+            b"3\r\nabc\r\n0\r\nX-Sum: 7\r\n\r\n"
+        )
+
+    host = make_host(each(behaviour))
+    body = os.urandom(3_000_000)
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/", "POST", ("te", "trailers"), body=body, end=False)
+        client.h2.send_headers(number, [("x-kept", "yes")], end_stream=True)
+        client.flush()
+        answer = client.answer(number)
+    assert (answer.status, bytes(answer.body), answer.trailers) == (200, b"abc", [(b"x-sum", b"7")])
+    (request,) = host.upstream.requests
+    assert (request.body, request.trailers) == (body, [(b"x-kept", b"yes")])
+
+
+def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.5: 103 passes over HTTP/2, and 100 to whoever asked for it."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
+        connection.read_body(request)
+        connection.send(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
+        connection.reply()
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/", "POST", ("expect", "100-continue"), end=False)
+        client.until(lambda: client.streams[number].interim)
+        client.send(number, b"abc")
+        answer = client.answer(number)
+    assert [dict(fields)[b":status"] for fields in answer.interim] == [b"100", b"103"]
+    assert answer.status == 200
+
+
+def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: an answer during an upload comes whole, and only then the word to stop sending."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.reply(b"x" * 100_000, "413 Content Too Large", "Connection: close")
+        connection.ended()  # whoever closes with bytes unread takes back what it has sent
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/", "POST", end=False)
+        client.send(number, bytes(100_000), end=False)
+        client.until(lambda: client.streams[number].reset is not None)
+        answer = client.streams[number]
+        assert (answer.status, len(answer.body), answer.reset) == (413, 100_000, 0)
+        assert client.answer(client.request("/")).status == 413
+
+
+def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.11: 431 on its stream; the others and the connection go on."""
+    host = make_host()
+    with Http2Client(gateway, host.hostname) as client:
+        large = client.request("/", "GET", *((f"x-{n}", "y" * 4_000) for n in range(6)))
+        many = client.request("/", "GET", *((f"x-{n}", "y") for n in range(200)))
+        good = client.request("/")
+        assert [client.answer(n).status for n in (large, many, good)] == [431, 431, 200]
+
+
+def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: a host never gets a malformed request as a shorter, complete one."""
+    host = make_host()
+    with Http2Client(gateway, host.hostname) as client:
+        wrong = client.request("/", "POST", ("content-length", "0"), end=False)
+        client.send(wrong, b"more")
+        right = client.request("/", "POST", ("content-length", "0"), end=False)
+        client.send(right, b"")
+        assert client.answer(right).status == 200
+        assert client.answer(wrong).reset == 1
+    assert len(host.upstream.requests) == 1
+
+
+def test_the_host_is_said_once(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.2: another Host beside `:authority` is refused, for nobody can say which counts."""
+    host = make_host()
+    with Http2Client(gateway, host.hostname) as client:
+        odd = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
+        same = client.request("/", "GET", ("host", host.hostname.upper()))
+        assert [client.answer(odd).status, client.answer(same).status] == [400, 200]
+
+
+def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: giving up a stream cancels its request; who resets at once costs nothing."""
+    ended = threading.Event()
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if connection.ended():
+            ended.set()
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/")
+        wait_until(lambda: host.upstream.requests)
+        client.h2.reset_stream(number, 8)
+        client.flush()
+        assert ended.wait(20)
+        number = client.h2.get_next_available_stream_id()
+        head = [
+            (":method", "GET"),
+            (":scheme", "http"),
+            (":path", "/"),
+            (":authority", host.hostname),
+        ]
+        client.h2.send_headers(number, head, end_stream=True)
+        client.h2.reset_stream(number, 8)
+        client.flush()
+        assert client.answer(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+    assert len(host.upstream.requests) == 1
+
+
+def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: what came for streams that are gone counts as taken: else the connection starves."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.reply()
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname) as client:
+        for _ in range(24):
+            number = client.request("/", "POST", body=bytes(100_000), end=False)
+            client.h2.reset_stream(number, 8)
+            client.flush()
+        number = client.request("/", "POST", body=bytes(2_000_000))
+        assert client.answer(number).status == 200
+
+
+def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: while a host takes nothing, its client's window closes; other streams go on."""
+    release = threading.Event()
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.method == "POST":
+            release.wait(30)
+            connection.read_body(request)
+        connection.reply()
+
+    host = make_host(each(behaviour), narrow=True)
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/", "POST", end=False)
+        sent = 0
+        while client.h2.local_flow_control_window(number) > 0 and sent < 50_000_000:
+            size = min(client.h2.local_flow_control_window(number), 16_384)
+            client.h2.send_data(number, bytes(size))
+            client.flush()
+            sent += size
+            if client.h2.local_flow_control_window(number) == 0:
+                # What the kernel and the host's socket take opens it a few times more.
+                client.connection.readable(0.5) and client.receive()
+        assert sent < 50_000_000
+        assert client.answer(client.request("/")).status == 200
+        release.set()
+        client.send(number, b"end")
+        assert client.answer(number).status == 200
+    assert len(host.upstream.requests[0].body) == sent + 3
+
+
+def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: of an answer that a client does not read only a little waits here."""
+    sent = []
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n")
+        for _ in range(1_000):
+            connection.send(bytes(100_000))
+            sent.append(100_000)
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname, reads=False) as client:
+        number = client.request("/")
+        client.until(lambda: len(client.streams[number].body) >= 65_535)
+        before = -1
+        while before != len(sent):
+            before = len(sent)
+            time.sleep(0.5)
+        assert sum(sent) < 50_000_000
+        client.reads = True
+        client.h2.increment_flow_control_window(1 << 30)
+        client.h2.increment_flow_control_window(1 << 30, number)
+        client.flush()
+        assert len(client.answer(number).body) == 100_000_000
+
+
+@pytest.mark.parametrize(
+    "flood",
+    [
+        frame(6, 0, 0, bytes(8)),
+        frame(4, 0, 0, struct.pack(">HI", 4, 65_535)),
+        frame(8, 0, 0, struct.pack(">I", 1)),
+    ],
+    ids=["ping", "settings", "window"],
+)
+def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
+    """3.12: who asks for answers to thousands of them loses the connection; nobody else does."""
+    host = make_host()
+    floods = counted(gateway, "smartgw_floods_total")
+    with (
+        Http2Client(gateway, host.hostname) as other,
+        Http2Client(gateway, host.hostname) as client,
+    ):
+        assert client.answer(client.request("/")).status == 200
+        for _ in range(50):
+            try:
+                client.connection.send(flood * 100)
+            except OSError:
+                break
+            while client.connection.readable(0) and client.connection.receive():
+                client.connection.buffer.clear()
+        assert client.connection.closed()
+        assert other.answer(other.request("/")).status == 200
+    assert counted(gateway, "smartgw_floods_total") == floods + 1
+
+
+@pytest.mark.parametrize("flood", [0, 2_000], ids=["silent", "flood"])
+def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, flood: int) -> None:
+    """3.11, 3.12: who takes no answers holds a connection no longer than its deadlines, also
+    where we have ended it.
+    """
+    gateway = cluster.gateway(
+        {"deadlines": {"keepalive": 1.0, "linger": 0.5, "response_body": 1.0}}
+    )
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n")
+        for _ in range(1_000):
+            connection.send(bytes(100_000))
+
+    host = make_host(each(behaviour))
+    try:
+        with Http2Client(gateway, host.hostname, reads=False) as client:
+            number = client.request("/")
+            client.until(lambda: client.streams[number].body)
+            client.h2.increment_flow_control_window(1 << 30)
+            client.h2.increment_flow_control_window(1 << 30, number)
+            client.flush()
+            wait_until(lambda: _unsent(gateway))
+            assert counted(gateway, "smartgw_connections") == 1
+            client.connection.send(frame(6, 0, 0, bytes(8)) * flood)
+            wait_until(lambda: not counted(gateway, "smartgw_connections"))
+    finally:
+        gateway.stop()
+
+
+def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: an answer that comes while the end of its connection is on its way is no error."""
+    release = threading.Event()
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/late":
+            release.wait(30)
+            connection.reply()
+        else:
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n")
+            for _ in range(1_000):
+                connection.send(bytes(100_000))
+
+    host = make_host(each(behaviour))
+    floods = counted(gateway, "smartgw_floods_total")
+    with Http2Client(gateway, host.hostname, reads=False) as client:
+        client.request("/late")
+        number = client.request("/")
+        client.until(lambda: client.streams[number].body)
+        client.h2.increment_flow_control_window(1 << 30)
+        client.h2.increment_flow_control_window(1 << 30, number)
+        client.flush()
+        wait_until(lambda: _unsent(gateway))
+        # What was sent to it allows nearly 1,000 PINGs, and 1,000 more are no flood yet.
+        client.connection.send(frame(6, 0, 0, bytes(8)) * 4_000)
+        wait_until(lambda: counted(gateway, "smartgw_floods_total") > floods)
+        release.set()
+        wait_until(lambda: not counted(gateway, "smartgw_in_flight"))
+    assert "own code" not in gateway.log()
+
+
+def _unsent(gateway: Gateway) -> int:
+    """Bytes that wait in the kernel for clients that do not read."""
+    lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
+    rows = [line.split() for line in lines]
+    return sum(int(row[4][:8], 16) for row in rows if row[1].endswith(f":{gateway.port:04X}"))
+
+
+def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost) -> None:
+    """11.1: GOAWAY is announced, streams that are under way get their answers, then all ends."""
+    gateway = cluster.gateway({"processes": {"unready_wait": 0.1, "drain": 10.0}})
+    release = threading.Event()
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        release.wait(30)
+        connection.reply()
+
+    host = make_host(each(behaviour))
+    try:
+        with Http2Client(gateway, host.hostname) as client:
+            number = client.request("/")
+            wait_until(lambda: host.upstream.requests)
+            assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
+            client.until(lambda: client.goaway is not None)
+            release.set()
+            assert client.answer(number).status == 200
+            assert client.connection.closed()
+            assert client.goaway == 0
+    finally:
+        gateway.stop()
+
+
+def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: some clients send a WINDOW_UPDATE or two for every event, however small, and gRPC a
+    PING.
+    """
+    events = 3_000
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+        for _ in range(events):
+            connection.send(b"1\r\nx\r\n")
+            time.sleep(0.0005)
+        connection.send(b"0\r\n\r\n")
+
+    host = make_host(each(behaviour))
+    with Http2Client(gateway, host.hostname) as client:
+        stream = client.streams[client.request("/")]
+        seen = 0
+        while not stream.ended and client.receive():
+            came, seen = stream.parts - seen, stream.parts
+            windows = frame(8, 0, 0, struct.pack(">I", 1)) * 2
+            client.connection.send((windows + frame(6, 0, 0, bytes(8))) * came)
+        assert len(stream.body) == events
+
+
+def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: RFC 8441; the host sees an ordinary handshake, whose proof the gateway checks."""
+
+    def echo(connection: Connection, request: Request) -> None:
+        accept(connection, request)
+        while True:
+            if not connection.buffer:
+                connection.more()
+            connection.send(connection.take(len(connection.buffer)))
+
+    host = make_host(each(echo))
+    sent = os.urandom(1_000_000)
+    with Http2Client(gateway, host.hostname) as client:
+        client.until(lambda: client.h2.remote_settings.enable_connect_protocol)
+        fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+        number = client.request("/chat", "CONNECT", *fields, end=False)
+        stream = client.streams[number]
+        client.until(lambda: stream.status)
+        assert stream.status == 200
+        assert not stream.one("sec-websocket-accept")
+        client.send(number, sent, end=False)
+        client.until(lambda: len(stream.body) == len(sent))
+        assert bytes(stream.body) == sent
+        assert client.answer(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+        client.h2.end_stream(number)
+        client.flush()
+        client.until(lambda: stream.ended)
+    (request,) = host.upstream.requests
+    assert (request.method, request.raw_target) == ("GET", b"/chat")
+    assert len(base64.b64decode(request.one("sec-websocket-key"))) == 16
+
+
+def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: a host's 200 instead of 101 is an error: the client would take it for an open WebSocket
+    (RFC 8441 5).
+    """
+    host = make_host()
+    with Http2Client(gateway, host.hostname) as client:
+        fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+        number = client.request("/", "CONNECT", *fields, end=False)
+        assert client.answer(number).status == 502
+        assert client.answer(client.request("/")).status == 200
+
+
+def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> None:
+    """3.11: of a head that is not whole in time the client loses the connection, however much else
+    it has asked there.
+    """
+    gateway = cluster.gateway({"deadlines": {"head": 0.5}})
+    host = make_host()
+    try:
+        with Http2Client(gateway, host.hostname) as client:
+            assert client.answer(client.request("/")).status == 200
+            client.connection.send(frame(6, 0, 0, bytes(8)) + frame(1, 0, 3, b"\x82"))
+            client.until(lambda: client.goaway is not None)
+            assert client.connection.closed()
+    finally:
+        gateway.stop()
+
+
+def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: HTTP/2 without TLS is known by its preface, however that is cut."""
+    host = make_host()
+    with gateway.downstream() as client:
+        for part in (b"PRI * HTTP/2.0\r\n\r\n", b"SM\r\n\r\n", frame(4, 0, 0)):
+            client.send(part)
+            time.sleep(0.1)
+        assert client.receive()
+        assert client.buffer[3] == 4
+    with gateway.downstream() as client:
+        client.send(b"PRI * HTTP/2.0\r\n\r\n")
+        assert client.answer().status == 408
+    assert host
+
+
+def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6, 3.12: what a client sends before a WebSocket is open begins no request at the host,
+    whose answer would be another client's.
+    """
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        time.sleep(0.2)
+        connection.reply(request.raw_target)
+
+    host = make_host(each(behaviour))
+    fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+    smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
+    with Http2Client(gateway, host.hostname) as client:
+        number = client.request("/chat", "CONNECT", *fields, body=smuggled.encode())
+        assert client.answer(number).status == 400
+    assert gateway.ask(host.hostname, "/next").body == b"/next"
+    assert b"/smuggled" not in [request.raw_target for request in host.upstream.requests]
+
+
+@pytest.fixture(scope="module")
+def small(cluster: Cluster) -> Iterator[Gateway]:
+    """A gateway with little room for one address."""
+    made = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
+    yield made
+    made.stop()
+
+
+def hoard(client: Http2Client, taken: int) -> bool:
+    """Ask for 120 responses, and read `taken` bytes of each. Return whether that has survived."""
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: taken})
+    client.h2.increment_flow_control_window(1 << 30)
+    with contextlib.suppress(OSError):
+        for _ in range(120):
+            stream = client.streams[client.request()]
+            while not (stream.status and len(stream.body) == taken) and client.receive():
+                pass
+    return not client.connection.ended
+
+
+@pytest.mark.parametrize("taken", [0, 249_999])
+def test_unread_responses_have_a_bound(small: Gateway, make_host: MakeHost, taken: int) -> None:
+    """3.12: else a few KiB of requests would take 30 MiB on each connection, also of a client that
+    leaves only the last byte of each.
+    """
+    host = make_host(each(lambda connection, _: connection.reply(bytes(250_000))))
+    floods = counted(small, "smartgw_floods_total")
+
+    def another() -> Http2Client:
+        return clients.enter_context(Http2Client(small, host.hostname, reads=False))
+
+    with contextlib.ExitStack() as clients:
+        assert hoard(another(), taken)
+        assert not all(hoard(another(), taken) for _ in range(7))
+    assert counted(small, "smartgw_floods_total") == floods + 1
+    wait_until(lambda: not counted(small, "smartgw_connections"))
+
+
+def test_unread_responses_end_with_their_connection(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: 19 MiB of each waited for the garbage collector, in cycles of blocked streams, of
+    relays and of requests that have not ended.
+    """
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/":
+            connection.reply(bytes(1_000_000))
+        else:
+            accept(connection, request)
+            connection.ended()
+            raise EOFError
+
+    host = make_host(each(behaviour))
+    fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+    sizes = []
+    for _ in range(4):
+        with Http2Client(gateway, host.hostname, reads=False) as client:
+            client.request("/socket", "CONNECT", *fields, end=False)
+            client.request("/", "POST", ("content-length", "0"), end=False)
+            assert hoard(client, 0)
+            assert client.streams[1].status == 200
+        wait_until(lambda: not counted(gateway, "smartgw_connections"))
+        sizes.append(gateway.rss())
+    assert sizes[-1] - sizes[0] < 35 << 20
+
+
+def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) -> None:
+    """3.11, 3.12: each holds a connection to a host, and is no request in flight."""
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/no":
+            connection.reply(b"", "403 Forbidden")
+        else:
+            accept(connection, request)
+            connection.ended()
+            raise EOFError
+
+    def status(target: str = "/") -> int:
+        fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
+        stream = client.streams[client.request(target, "CONNECT", *fields, end=False)]
+        client.until(lambda: stream.status)
+        return stream.status
+
+    host = make_host(each(behaviour))
+    with Http2Client(small, host.hostname) as client:
+        assert [status() for _ in range(8)] == [200] * 7 + [503]
+        client.h2.reset_stream(1, 8)
+        assert [status("/no"), status("/no"), status(), status()] == [403, 403, 200, 503]
+    wait_until(lambda: not counted(small, "smartgw_connections"))

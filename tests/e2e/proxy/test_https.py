@@ -1,0 +1,317 @@
+"""HTTPS in front of every app: certificates, redirects, and HTTP/1.1 over TLS (contract 9)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import socket
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
+from tests.support.policy_gateway import PolicyGateway
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE, free_port
+from tests.support.tls import TlsDownstream, ask, trusting, write_certificate
+from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
+
+
+class Site:
+    """A gateway with `listen.https`."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        self.folder = folder
+        self.port = free_port()
+        one = write_certificate(folder)
+        other = write_certificate(folder, "other", ["only.smart-app.test"])
+        self.gateway = cluster.gateway(
+            {
+                "listen": {"https": [f"127.0.0.1:{self.port}"]},
+                "certs": {"files": [one, other], "hsts": 600},
+            }
+        )
+
+    @property
+    def address(self) -> tuple[str, int]:
+        return ("127.0.0.1", self.port)
+
+
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    made = Site(cluster, tmp_path_factory.mktemp("tls"))
+    yield made
+    made.gateway.stop()
+
+
+def test_an_app_over_tls(site: Site, make_host: MakeHost) -> None:
+    """9.4: an app is served as over plain HTTP, and told that its caller came by HTTPS."""
+    host = make_host()
+    answer = ask(site.gateway, site.port, host.hostname, "/a%2Fb?")
+    assert (answer.status, answer.complete) == (200, True)
+    assert answer.one("strict-transport-security") == "max-age=600"
+    (request,) = host.upstream.requests
+    assert (request.raw_target, request.one("x-forwarded-proto")) == (b"/a%2Fb?", "https")
+    assert "proto=https" in request.one("forwarded")
+
+
+def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
+    """3.6: bodies of many TLS records stream both ways."""
+    host = make_host()
+    body = bytes(range(256)) * 4096 * 3
+    with TlsDownstream(site.address, host.hostname) as client:
+        head = (
+            f"POST /echo HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {len(body)}\r\n\r\n"
+        )
+        client.send(head.encode(), body)
+        assert client.answer("POST").status == 200
+    (request,) = host.upstream.requests
+    assert request.body == body
+
+
+def test_a_name_without_a_certificate_gets_an_alert(site: Site) -> None:
+    """9.8: nobody is shown a stranger's certificate, and the metrics tell of it."""
+    for name in ("a.b.smart-app.test", "www.example.com"):
+        with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
+            TlsDownstream(site.address, name)
+    _, metrics = site.gateway.internal("/metrics")
+    assert b'smartgw_handshakes_failed_total{reason="unknown_name"} 2' in metrics
+
+
+def test_the_exact_name_comes_first(site: Site) -> None:
+    """9.8: of several certificates for a name the one for it alone is shown."""
+    for name, shown in (("only", "only.smart-app.test"), ("shop", BASE_DOMAIN), ("", BASE_DOMAIN)):
+        with TlsDownstream(site.address, f"{name}.{BASE_DOMAIN}" if name else "") as client:
+            found = client.socket.getpeercert()
+            assert found is not None
+            assert ("DNS", shown) in found["subjectAltName"]
+
+
+def test_a_name_that_the_certificate_has_not_is_misdirected(
+    site: Site, make_host: MakeHost
+) -> None:
+    """9.4: 421, so that a browser opens another connection; this one goes on."""
+    host = make_host()
+    request = "GET / HTTP/1.1\r\nHost: {}\r\n\r\n"
+    with TlsDownstream(site.address, "only.smart-app.test") as client:
+        client.send(request.format(host.hostname).encode())
+        answer = client.answer()
+        assert (answer.status, b"misdirected" in answer.body) == (421, True)
+        client.send(request.format("only.smart-app.test").encode())
+        assert client.answer().status == 404
+    assert not host.upstream.requests
+
+
+def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
+    """9.4: to the same place over HTTPS, method and all; authorities ask by plain HTTP."""
+    host = make_host()
+    answer = site.gateway.ask(host.hostname, "/a?b=%20", "POST", body=b"x")
+    assert answer.status == 308
+    assert answer.one("location") == f"https://{host.hostname}:{site.port}/a?b=%20"
+    assert answer.one("x-ratelimit-limit")
+    assert not answer.all("strict-transport-security")
+    assert site.gateway.ask(host.hostname, "/.well-known/acme-challenge/x").status == 200
+    found = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
+    told = {step["step"]: step["result"] for step in found["steps"]}
+    assert told["secure"].endswith(f"https://{host.hostname}:{site.port}/")
+
+
+def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
+    """9.4: an app that says so is served over plain HTTP, too, and preflights never go elsewhere:
+    browsers would take that for a refusal.
+    """
+    listen, files = {"https": [f"127.0.0.1:{free_port()}"]}, [write_certificate(tmp_path)]
+    plain, listed = make_host(), make_host()
+    policies: dict[str, dict[str, object]] = {
+        plain.app: {"plain_http": True},
+        listed.app: {"origins": ["https://a.example"]},
+    }
+    made = PolicyGateway(cluster, policies, {"listen": listen, "certs": {"files": files}})
+    (gateway,) = cluster.start(made)
+    try:
+        cluster.wait_healthy(plain, listed)
+        assert gateway.ask(plain.hostname).status == 200
+        asked = ("Origin: https://a.example", "Access-Control-Request-Method: PUT")
+        assert gateway.ask(listed.hostname, "/", "OPTIONS", *asked).status == 204
+        assert gateway.ask(listed.hostname, "/", "GET", asked[0]).status == 308
+    finally:
+        gateway.stop()
+
+
+def test_old_and_weak_tls_is_refused(site: Site) -> None:
+    """9.4: TLS 1.2 and 1.3 with forward secrecy, and nothing else."""
+    weak = trusting()
+    weak.maximum_version = ssl.TLSVersion.TLSv1_2
+    weak.set_ciphers("AES128-GCM-SHA256:AES256-SHA:ECDHE-ECDSA-AES128-SHA")
+    with pytest.raises(ssl.SSLError):
+        TlsDownstream(site.address, context=weak)
+    good = trusting("http/1.1")
+    good.maximum_version = ssl.TLSVersion.TLSv1_2
+    with TlsDownstream(site.address, context=good) as client:
+        assert client.socket.version() == "TLSv1.2"
+        assert client.socket.selected_alpn_protocol() == "http/1.1"
+
+
+def test_key_exchanges_are_cheap(site: Site) -> None:
+    """9.4: no client can choose a group that costs the gateway a multiple of others."""
+    for group, served in (("prime256v1", True), ("secp384r1", False), ("secp521r1", False)):
+        context = trusting()
+        context.set_ecdh_curve(group)
+        try:
+            TlsDownstream(site.address, context=context).close()
+        except ssl.SSLError:
+            assert not served
+        else:
+            assert served
+
+
+def test_a_hello_may_come_in_pieces(site: Site) -> None:
+    """3.11, 9.4: byte by byte, or in several records; nobody waits for one that is too long."""
+    outgoing = ssl.MemoryBIO()
+    client = trusting().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"a.{BASE_DOMAIN}")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    hello = outgoing.read()
+    parts = hello[5:99], hello[99:]
+    records = b"".join(hello[:3] + len(part).to_bytes(2, "big") + part for part in parts)
+    answers = ((hello, 1, b"\x16"), (records, 500, b"\x16"), (b"\x16\3\1\xff\xff\1", 9, b"\x15"))
+    for data, step, answer in answers:
+        with socket.create_connection(site.address, PATIENCE) as sock:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            for start in range(0, len(data), step):
+                sock.sendall(data[start : start + step])
+            assert sock.recv(1) == answer
+
+
+def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> None:
+    """9.4, 9.7: without a restart; connections keep theirs, and a faulty file changes nothing."""
+    host = make_host()
+    with TlsDownstream(site.address, host.hostname) as client:
+        before = client.socket.getpeercert(binary_form=True)
+        write_certificate(site.folder)
+
+        def shown() -> bytes | None:
+            with TlsDownstream(site.address, host.hostname) as other:
+                return other.socket.getpeercert(binary_form=True)
+
+        wait_until(lambda: shown() != before, what="the other certificate")
+        after = shown()
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        assert client.answer().status == 200
+        (site.folder / "site.pem").write_text("nothing")
+        wait_until(lambda: "site.pem is refused" in str(site.gateway.problems()))
+        assert shown() == after
+    write_certificate(site.folder)
+    wait_until(lambda: "site.pem" not in str(site.gateway.problems()))
+
+
+def test_a_reload_takes_in_other_certificates(site: Site) -> None:
+    """11.1, 9.4: SIGHUP puts the certificates in force that the settings name then."""
+    text = site.gateway.config.read_text()
+    files = write_certificate(site.folder, "later", ["later.smart-app.test"])
+    site.gateway.config.write_text(text.replace(str(site.folder / "other"), files["key"][:-4]))
+
+    def shown() -> object:
+        with TlsDownstream(site.address, "later.smart-app.test") as client:
+            found = client.socket.getpeercert()
+        return found and found["subjectAltName"]
+
+    assert shown() != (("DNS", "later.smart-app.test"),)
+    try:
+        site.gateway.signal(signal.SIGHUP)
+        wait_until(lambda: shown() == (("DNS", "later.smart-app.test"),))
+    finally:
+        site.gateway.config.write_text(text)
+        site.gateway.signal(signal.SIGHUP)
+
+
+def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
+    """3.6: a tunnel over TLS relays bytes, and ends when the client does."""
+
+    def echo(connection: Connection, request: Request) -> None:
+        accept(connection, request)
+        while True:
+            if not connection.buffer:
+                connection.more()
+            connection.send(connection.take(len(connection.buffer)))
+
+    host = make_host(each(echo))
+    sent = bytes(range(256)) * 512
+    with TlsDownstream(site.address, host.hostname) as client:
+        client.send(HANDSHAKE.format(hostname=host.hostname).encode())
+        assert client.answer().status == 101
+        client.send(sent)
+        assert client.take(len(sent)) == sent
+
+
+def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: MakeHost) -> None:
+    """3.6: over TLS as well the end is told first (close_notify), and the upload read on for a
+    while: a reset would take the answer away.
+    """
+
+    def refuse(connection: Connection, request: Request) -> None:
+        connection.reply(b"too large", "413 Content Too Large", "Connection: close")
+
+    host = make_host(each(refuse))
+    with TlsDownstream(site.address, host.hostname) as client:
+        head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 100000000\r\n\r\n"
+        client.send(head.encode())
+        with contextlib.suppress(OSError):
+            for _ in range(40):
+                client.send(bytes(100_000))
+        assert client.answer("POST").status == 413
+
+
+def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) -> None:
+    """3.11: unfinished handshakes have a bound, and who is slowest of an address gives way."""
+    host = make_host()
+    silent = []
+    try:
+        for _ in range(600):
+            silent.append(Downstream(site.address))
+        assert ask(site.gateway, site.port, host.hostname).status == 200
+        assert silent[0].closed()
+        _, metrics = site.gateway.internal("/metrics")
+        assert b'smartgw_handshakes_failed_total{reason="crowded"} 0\n' not in metrics
+    finally:
+        for one in silent:
+            one.close()
+
+
+def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
+    """9.8: it gets an alert, and nobody can fill a disk with such names."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = trusting().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    with Downstream(site.address) as client:
+        client.send(outgoing.read().replace(b"aaaa", b"\xff\xfe\xff\xfe"))
+        assert client.rest()[:1] == b"\x15"  # an alert (RFC 8446 5.1)
+    assert "UnicodeDecodeError" not in site.gateway.log()
+
+
+def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
+    """11.1, 3.5: several processes serve TLS, and a PROXY header before it names the client."""
+    port = free_port()
+    gateway = cluster.gateway(
+        {
+            "listen": {"https": [f"127.0.0.1:{port}"], "proxy_protocol": True},
+            "proxy": {"trusted": ["127.0.0.0/8"]},
+            "certs": {"files": [write_certificate(tmp_path)]},
+            "processes": {"workers": 2},
+        }
+    )
+    try:
+        host = make_host()
+        for number in range(1, 5):
+            before = f"PROXY TCP4 192.0.2.{number} 192.0.2.99 5 443\r\n".encode()
+            with TlsDownstream(("127.0.0.1", port), host.hostname, before=before) as client:
+                client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+                assert client.answer().status == 200
+        told = [request.one("x-forwarded-for") for request in host.upstream.requests]
+        assert told == [f"192.0.2.{number}" for number in range(1, 5)]
+    finally:
+        gateway.stop()

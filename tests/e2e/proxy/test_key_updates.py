@@ -1,0 +1,58 @@
+"""What a client may ask of TLS itself once its handshake is over (contract 3.12)."""
+
+from __future__ import annotations
+
+import _ssl
+import ctypes
+import socket
+from pathlib import Path
+
+from tests.support.gateway import Cluster
+from tests.support.servers import PATIENCE, free_port
+from tests.support.tls import write_certificate
+
+_REQUESTED = 1
+_MANY = 5_000
+
+
+def test_key_updates_have_a_bound(cluster: Cluster, tmp_path: Path) -> None:
+    """3.12: thousands of new keys at once would hold all others up; who asks for them is let go.
+
+    Python's `ssl` cannot ask, so this client is OpenSSL itself.
+    """
+    port = free_port()
+    certs = {"files": [write_certificate(tmp_path)]}
+    patient = {"head": 600.0, "keepalive": 600.0}
+    gateway = cluster.gateway(
+        {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs, "deadlines": patient}
+    )
+    library = ctypes.CDLL(_ssl.__file__)
+    for name in ("TLS_client_method", "SSL_CTX_new", "SSL_new"):
+        getattr(library, name).restype = ctypes.c_void_p
+    context = ctypes.c_void_p(library.SSL_CTX_new(ctypes.c_void_p(library.TLS_client_method())))
+    tls = ctypes.c_void_p(library.SSL_new(context))
+    try:
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            library.SSL_set_fd(tls, client.fileno())
+            assert library.SSL_connect(tls) == 1
+            for _ in range(_MANY):
+                library.SSL_key_update(tls, _REQUESTED)
+                if library.SSL_do_handshake(tls) != 1:
+                    break
+            client.settimeout(PATIENCE)
+            assert _ends(client)
+    finally:
+        library.SSL_free(tls)
+        library.SSL_CTX_free(context)
+        gateway.stop()
+
+
+def _ends(client: socket.socket) -> bool:
+    try:
+        while client.recv(1 << 16):
+            pass
+    except ConnectionError:
+        return True
+    except TimeoutError:
+        return False
+    return True

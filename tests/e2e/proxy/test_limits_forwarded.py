@@ -1,0 +1,82 @@
+"""Limits of requests that one cluster forwards to another (contract 6.2, 6.5)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.federation import Federation
+from tests.support.gateway import wait_until
+from tests.support.rate_limits import ask, numbers, statuses
+
+LIMIT = 12
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    folder: Path = tmp_path_factory.mktemp("limits")
+    settings = {"rates": {"requests": LIMIT}, "proxy": {"trusted": ["127.0.0.1/32"]}}
+    with Federation(folder, settings=settings) as three:
+        yield three
+
+
+def test_a_caller_is_charged_where_it_is_served(three: Federation) -> None:
+    """6.5: by whichever gateway it comes, a caller has one window in the cluster that serves it."""
+    app = three.app("c2")
+    three.host("c2", app)
+    hostname = three.hostname(app)
+    caller = "X-Forwarded-For: 192.0.2.1"
+    answers = [
+        answer
+        for at in ("c1", "c2", "c3")
+        for answer in ask(three.gateways[at], hostname, caller, count=4)
+    ]
+    assert statuses(answers) == [200] * LIMIT
+    assert [numbers(answer)[:2] for answer in answers] == [
+        (LIMIT, left) for left in range(LIMIT - 1, -1, -1)
+    ]
+    for at in ("c1", "c2", "c3"):
+        (refused,) = ask(three.gateways[at], hostname, caller)
+        assert refused.status == 429
+        assert numbers(refused)[:2] == (LIMIT, 0)
+        assert int(refused.one("retry-after")) <= 60
+    # Another caller by the same gateways is another.
+    assert statuses(ask(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [200]
+
+
+def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> None:
+    """4.5, 6.5: its gateway's address never stands for them, on a link that was open either: each
+    is known to the app by its own, and has its own window.
+    """
+    app = three.app("c2")
+    hosts = [three.host(one, app) for one in ("c1", "c2")]
+    gateway, hostname = three.gateways["c1"], three.hostname(app)
+    callers = [f"198.51.100.{n}" for n in range(3 * LIMIT)]
+    assert gateway.ask(hostname).status == 200  # so that a link is open
+    try:
+        three.follow("c1")
+        for caller in callers:
+            (answer,) = ask(gateway, hostname, f"X-Forwarded-For: {caller}")
+            assert answer.status == 200
+            assert numbers(answer)[:2] == (LIMIT, LIMIT - 1)
+    finally:
+        three.follow()
+    told = {r.one("x-forwarded-for") for host in hosts for r in host.upstream.requests}
+    assert told == {"127.0.0.1", *callers}
+
+
+def test_no_gateway_is_a_free_amplifier(three: Federation) -> None:
+    """6.5: the entry gateway counts a forward in its own window, and stops what is too much."""
+    app = three.app("c2")
+    host = three.host("c2", app)
+    caller = "X-Forwarded-For: 192.0.2.3"
+    gateway = three.gateways["c3"]
+    answers = ask(gateway, three.hostname(app), caller, count=LIMIT + 5)
+    assert statuses(answers) == [200] * LIMIT + [429] * 5
+    assert len(host.upstream.requests) == LIMIT
+    received = three.metric("c2", "smartgw_marks_total")
+    ask(gateway, three.hostname(app), caller, count=5)
+    assert three.metric("c2", "smartgw_marks_total") == received
+    wait_until(lambda: three.metric("c3", 'smartgw_limited_total{window="app"}') >= 10)

@@ -1,0 +1,103 @@
+"""Hosts that are healthy by their last verification and useless by now."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smartgw.transport import headers
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.http1_client import UpstreamConnection
+from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.writer import FlushQueue
+from tests.support.gateway import Gateway, MakeHost
+from tests.support.servers import PATIENCE
+from tests.support.tcp_servers import listening
+from tests.support.upstreams import Connection, serve
+
+
+class Turncoat:
+    """A host that serves until `turned`, then ends each proven connection after `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self.turned = False
+
+    def __call__(self, connection: Connection) -> None:
+        if self.turned:
+            time.sleep(self.seconds)
+        else:
+            serve(connection)
+
+
+def failures(gateway: Gateway, hostname: str, method: str) -> int:
+    """How many of 40 requests did not get the healthy host's answer."""
+    return sum(gateway.ask(hostname, "/", method).status != 200 for _ in range(40))
+
+
+@pytest.mark.parametrize(("seconds", "lost"), [(0.0, 2), (0.003, 4)])
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_host_that_ends_proven_connections_is_avoided(
+    gateway: Gateway, make_host: MakeHost, seconds: float, lost: int, method: str
+) -> None:
+    """3.7: a host that will not carry requests is suspect and chosen last; the other serves.
+
+    What was sent and died is not tried again, so the first few may be lost.
+    """
+    script = Turncoat(seconds)
+    host = make_host(script)
+    make_host(app=host.app)
+    script.turned = True
+    host.upstream.kill()
+    host.upstream.listen()
+    assert failures(gateway, host.hostname, method) <= lost
+
+
+@pytest.mark.parametrize(
+    "said", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"], ids=["ends", "speaks"]
+)
+async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: bytes) -> None:
+    """3.7: a host that ends an idle connection as a read comes gets no part of it. What one says
+    without being asked is the answer to nobody's request.
+    """
+    loop = asyncio.get_running_loop()
+    received: asyncio.Future[bytes] = loop.create_future()
+    again: list[Any] = []
+
+    async def read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.set_result(await reader.read())
+        writer.close()
+
+    handler: Any = SimpleNamespace(
+        flush_queue=FlushQueue(loop),
+        counters=SimpleNamespace(upstream_connections=0, upstream_connections_total=0),
+        run=lambda exchange, work, *arguments: work(exchange, *arguments),
+        not_begun=again.append,
+    )
+    bounds, names = Bounds(), headers.response_names()
+    connection = UpstreamConnection(
+        *(handler, loop, Deadlines(loop, 1.0), bounds, names, None),
+        *(lambda *_: None, lambda: None),
+    )
+    request = parse_request(b"GET / HTTP/1.1\r\nHost: a", headers.request_names(()), bounds)
+    exchange: Any = SimpleNamespace(
+        request=request,
+        request_done=True,
+        request_id=b"1",
+        told=lambda _: [],
+        upgrade=None,
+    )
+    async with listening(read) as port, asyncio.timeout(PATIENCE):
+        await loop.create_connection(lambda: connection, "127.0.0.1", port)
+        connection.send_request(exchange, request, None)
+        if said:
+            connection.data_received(said)
+        else:
+            connection.eof_received()
+        connection.reset()
+        assert await received == b""
+    assert again == [exchange]

@@ -1,0 +1,82 @@
+"""14.11, 14.16, 14.21: two gateways charge the same budgets, in one Valkey."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.budget_gateway import CHAT, Metered
+from tests.support.gateway import Gateway, wait_until
+from tests.support.servers import Valkey
+from tests.support.upstreams import Connection, Request, each
+
+CALLS = 200
+DAY = 20_000
+USED = 50
+CALL = b'{"max_tokens": 1000}'
+RESERVED = 64 + 5 + 1000
+
+
+@pytest.fixture(scope="module")
+def valkey() -> Iterator[Valkey]:
+    with Valkey() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
+    store = {"store": {"servers": [valkey.url]}}
+    with Metered(tmp_path_factory.mktemp("metered"), store) as metered:
+        metered.cluster.gateway(store)
+        yield metered
+
+
+def test_many_at_once_reserve_no_more_than_there_is(metered: Metered) -> None:
+    """14.11, 14.16: 200 calls at two gateways; what is left after them is right to the unit."""
+    gate = threading.Event()
+
+    def slow(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        gate.wait()
+        usage = b'{"usage": {"prompt_tokens": 20, "completion_tokens": 30}}'
+        connection.reply(usage, "200 OK", "Content-Type: application/json")
+
+    host = metered.app(each(slow), budget={"app": None, "caller": None, "day": DAY})
+    gateways = metered.cluster.gateways
+
+    def call(number: int) -> int:
+        gateway: Gateway = gateways[number % 2]
+        return gateway.ask(host.hostname, CHAT, "POST", body=CALL).status
+
+    with ThreadPoolExecutor(CALLS) as pool:
+        calls = [pool.submit(call, number) for number in range(CALLS)]
+        fitting = DAY // RESERVED
+        refused = CALLS - fitting
+        try:
+            wait_until(lambda: sum(made.done() for made in calls) >= refused, what="the refusals")
+            assert len(host.upstream.requests) == fitting
+        finally:
+            gate.set()
+        found = [made.result() for made in calls]
+    assert (found.count(200), found.count(429)) == (fitting, refused)
+    left = DAY - fitting * USED
+    wait_until(lambda: metered.left(host, "caller-day") == left, what="the settlements")
+
+
+def test_without_the_store(metered: Metered, valkey: Valkey) -> None:
+    """14.21: calls of apps with budgets are refused before a host hears of them, others go on."""
+    host, free = metered.app(), metered.cluster.host()
+    gateway = metered.gateway
+    assert gateway.ask(host.hostname, "/v1/models").status == 200
+    seen = len(host.upstream.requests)
+    valkey.kill()
+    refused = gateway.ask(host.hostname, "/v1/models")
+    assert (refused.status, refused.one("retry-after")) == (503, "1")
+    assert b"counters_unavailable" in refused.body
+    assert gateway.ask(free.hostname).status == 200
+    assert len(host.upstream.requests) == seen
+    valkey.start()
+    wait_until(lambda: gateway.ask(host.hostname, "/v1/models").status == 200, what="the store")

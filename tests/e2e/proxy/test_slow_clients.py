@@ -1,0 +1,306 @@
+"""5.1: slow is not unreachable, and who answers nothing any more is: hosts, gateways, clusters."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from tests.support.faulty_networks import Wired, arrived
+from tests.support.gateway import Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.policy_gateway import PolicyGateway
+from tests.support.raw_http import Answer
+from tests.support.servers import free_port
+from tests.support.upstreams import Connection, Request, each
+
+# After so many seconds without an answer somebody is asked, and may be silent for so many.
+WAIT, SILENCE = 0.5, 1.5
+SLOW = 3 * (WAIT + SILENCE)
+"""Far longer than anybody may be silent."""
+PATIENCE = 30.0
+"""The deadline: nothing here may last as long, however busy the machine is."""
+SETTINGS: dict[str, Any] = {
+    "deadlines": {"response_head": PATIENCE},
+    "upstream": {"probe_after": WAIT, "challenge_timeout": SILENCE, "connect_timeout": 1.0},
+    "rates": {"requests": 1_000_000},
+}
+
+
+class Slow:
+    """A host's script that takes its time, and may stand still as a frozen process does."""
+
+    def __init__(self, name: str = "", seconds: float = 0.0) -> None:
+        self.name, self.seconds = name, seconds
+        self.goes = threading.Event()
+        self.goes.set()
+
+    def __call__(self, connection: Connection) -> None:
+        each(self._answer)(connection)
+
+    def _answer(self, connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        time.sleep(self.seconds)
+        self.goes.wait(60)
+        connection.reply(b"" if request.method == "HEAD" else self.name.encode())
+
+    def freeze(self, host: Host) -> None:
+        """Answer nothing from now on, challenges least of all."""
+        host.upstream.responder = None
+        self.goes.clear()
+
+    def thaw(self, host: Host) -> None:
+        """Go on with all that came meanwhile."""
+        host.upstream.responder = host.responder
+        self.goes.set()
+
+
+@pytest.fixture(scope="module")
+def patient(cluster: Cluster, gateway: Gateway) -> Iterator[Gateway]:
+    """A gateway of a cluster that is alone."""
+    made = cluster.gateway(SETTINGS)
+    yield made
+    made.stop()
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
+    with Wired(tmp_path_factory.mktemp("slow"), settings=SETTINGS) as made:
+        yield made
+
+
+@pytest.fixture
+def three(made: Wired) -> Iterator[Wired]:
+    yield made
+    made.heal()
+
+
+def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str) -> Future[Answer]:
+    """A request that is under way."""
+    return pool.submit(three.ask, at, app, *what, timeout=PATIENCE + 10)
+
+
+# ---- slow ----
+
+
+def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
+    """5.1, P02: whichever gateway is asked: the owner's app works once, nobody else at all."""
+    app = three.app("c2")
+    hosts = {one: three.host(one, app, Slow(one, SLOW)) for one in ("c1", "c2", "c3")}
+    asked = [(at, method) for at in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
+    with ThreadPoolExecutor(len(asked)) as pool:
+        answers = [began(pool, three, at, app, f"/{at}/{method}", method) for at, method in asked]
+        found = [(one.result().status, one.result().one("x-failover-cluster")) for one in answers]
+    assert found == [(200, "")] * len(asked)
+    for at, method in asked:
+        assert [arrived(hosts[one], f"/{at}/{method}") for one in hosts] == [0, 1, 0]
+
+
+def test_slow_answers_are_no_failures_of_a_peer(three: Wired) -> None:
+    """5.2: many of them set nobody aside, nor does one that was on trial keep a peer so."""
+    app = three.app("c2")
+    host = three.host("c2", app, Slow("c2", SLOW))
+    before = three.metric("c1", "smartgw_peers_set_aside_total")
+    with ThreadPoolExecutor(40) as pool:
+        answers = [began(pool, three, "c1", app) for _ in range(40)]
+        assert {answer.result().status for answer in answers} == {200}
+    assert three.metric("c1", "smartgw_peers_set_aside_total") == before
+    assert len(host.upstream.requests) == 40
+
+
+def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
+    """5.1: a host is asked once in `probe_after`, however many requests wait for it."""
+    host = make_host(Slow("", SLOW))
+    before, begun = len(host.upstream.challenges), time.monotonic()
+    with ThreadPoolExecutor(40) as pool:
+        ask = [pool.submit(patient.ask, host.hostname, timeout=PATIENCE) for _ in range(40)]
+        assert {one.result().status for one in ask} == {200}
+    # Each connection has had one, too.
+    asked = (
+        len(host.upstream.challenges) - before - len({r.connection for r in host.upstream.requests})
+    )
+    assert 1 <= asked <= (time.monotonic() - begun) / WAIT + 4
+
+
+def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> None:
+    """5.1: a request that is answered in time costs no question."""
+    host = make_host(Slow())
+    patient.ask(host.hostname)
+    before = len(host.upstream.challenges)
+    with patient.downstream() as client:
+        until = time.monotonic() + 3 * WAIT
+        while time.monotonic() < until:
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            assert client.answer().status == 200
+    assert len(host.upstream.challenges) <= before + 1
+
+
+def test_a_host_that_takes_no_new_connections_finishes_its_work(
+    patient: Gateway, make_host: MakeHost
+) -> None:
+    """5.1, 11.1: who refuses a question is there: a host that leaves ends what it has begun."""
+    leaving = make_host(Slow("leaving", SLOW))
+    other = make_host(Slow("other"), app=leaving.app)
+    with ThreadPoolExecutor(8) as pool:
+        ask = [pool.submit(patient.ask, leaving.hostname, timeout=PATIENCE) for _ in range(8)]
+        wait_until(lambda: len(leaving.upstream.requests) + len(other.upstream.requests) == 8)
+        begun = len(leaving.upstream.requests)
+        leaving.upstream.refuse()
+        bodies = [answer.result().body for answer in ask]
+    assert bodies.count(b"leaving") == begun > 0
+
+
+def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: MakeHost) -> None:
+    """5.1, 1.7: it was the gateway that did not listen; the answer may lie there already."""
+    host = make_host(Slow("", SLOW))
+    make_host(Slow("another"), app=host.app)
+    with ThreadPoolExecutor(8) as pool:
+        ask = [pool.submit(patient.ask, host.hostname, timeout=PATIENCE) for _ in range(8)]
+        wait_until(lambda: host.upstream.requests, what="the host's work")
+        time.sleep(WAIT * 1.2)
+        patient.freeze()
+        time.sleep(3 * SILENCE)
+        patient.thaw()
+        bodies = [answer.result().body for answer in ask]
+    assert bodies.count(b"") == len(host.upstream.requests)
+
+
+# ---- frozen ----
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
+def test_a_frozen_host_costs_a_read_little(
+    patient: Gateway, make_host: MakeHost, method: str
+) -> None:
+    """5.1: the next host has it, though it was sent; so do all others that were waiting."""
+    script = Slow("frozen")
+    host = make_host(script)
+    other = make_host(Slow("other"), app=host.app)
+    while not host.upstream.requests:
+        patient.ask(host.hostname)
+    script.freeze(host)
+    with ThreadPoolExecutor(20) as pool:
+        ask = [pool.submit(patient.ask, host.hostname, "/r", method) for _ in range(20)]
+        assert {answer.result().status for answer in ask} == {200}
+    assert arrived(host, "/r") > 0
+    assert arrived(other, "/r") == 20
+    # From now on nothing is sent there.
+    wait_until(lambda: patient.state(host.host_id) == "unhealthy", what="status tells it")
+    seen = arrived(host, "/w")
+    assert {patient.ask(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
+    assert arrived(host, "/w") == seen
+    script.thaw(host)
+
+
+def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) -> None:
+    """5.1: no write is sent twice; a host that goes on answers what it has."""
+    script = Slow("frozen")
+    host = make_host(script)
+    other = make_host(Slow("other"), app=host.app)
+    script.freeze(host)
+    with ThreadPoolExecutor(20) as pool:
+        ask = [pool.submit(patient.ask, host.hostname, "/w", "POST", timeout=60) for _ in range(20)]
+        wait_until(lambda: arrived(host, "/w") + arrived(other, "/w") == 20)
+        time.sleep(2 * (WAIT + SILENCE))
+        script.thaw(host)
+        assert {answer.result().status for answer in ask} == {200}
+    assert arrived(host, "/w") + arrived(other, "/w") == 20
+
+
+def test_an_owner_whose_hosts_are_all_frozen(three: Wired) -> None:
+    """5.1: its gateway finds out, about both of them at once, and whoever asked it goes on."""
+    app = three.app("c2")
+    scripts = [Slow("c2"), Slow("c2")]
+    hosts = [three.host("c2", app, script) for script in scripts]
+    three.hosts_of(app, "c1")
+    for at in ("c1", "c2"):
+        three.ask(at, app)
+    for script, host in zip(scripts, hosts, strict=True):
+        script.freeze(host)
+    for at in ("c1", "c2"):
+        answer = three.ask(at, app, f"/r/{at}", timeout=PATIENCE)
+        assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+    for script, host in zip(scripts, hosts, strict=True):
+        script.thaw(host)
+
+
+def test_a_frozen_gateway_of_the_owner(three: Wired) -> None:
+    """5.1: a read waits until it is sure that nobody answers; a write stays, and is done once."""
+    app = three.app("c2")
+    hosts = three.hosts_of(app)
+    for _ in range(2):
+        assert three.ask("c1", app, "/warm", "POST").status == 200
+    three.gateways["c2"].freeze()
+    try:
+        with ThreadPoolExecutor(2) as pool:
+            write = began(pool, three, "c1", app, "/w", "POST")
+            answer = three.ask("c1", app, "/r", timeout=PATIENCE)
+            assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+            three.gateways["c2"].thaw()
+            assert write.result().status in (200, 504)
+    finally:
+        three.gateways["c2"].thaw()
+    assert [arrived(hosts[one], "/w") for one in ("c1", "c3")] == [0, 0]
+    assert arrived(hosts["c2"], "/w") <= 1
+
+
+def test_another_gateway_of_the_owner_has_what_a_frozen_one_had(three: Wired) -> None:
+    """5.1, 4.2: a cluster with a gateway that answers can be reached."""
+    app = three.app("c2")
+    hosts = three.hosts_of(app)
+    port = free_port()
+    second = three.start("c2", port)
+    three.urls["c2"].append(f"http://127.0.0.1:{port}")
+    three.follow()
+    for _ in range(20):
+        assert three.ask("c1", app, "/warm").status == 200
+    second.freeze()
+    try:
+        with ThreadPoolExecutor(20) as pool:
+            answers = [began(pool, three, "c1", app, "/r") for _ in range(20)]
+            assert {one.result().one("x-failover-cluster") for one in answers} == {""}
+    finally:
+        second.thaw()
+        three.urls["c2"].pop()
+        three.follow()
+    assert arrived(hosts["c2"], "/r") >= 20
+
+
+# ---- deadlines of an app's own ----
+
+
+def test_an_apps_own_deadlines(cluster: Cluster, gateway: Gateway, make_host: MakeHost) -> None:
+    """5.1: longer and shorter than all others', to the head and between two parts."""
+    apps = {name: cluster.new_app(name) for name in ("usual", "patient", "hasty", "stalling")}
+    policies = {apps["patient"]: {"head": 60}, apps["hasty"]: {"head": 1}}
+    policies[apps["stalling"]] = {"gap": 1}
+    made = PolicyGateway(cluster, policies, {"deadlines": {"response_head": 3.0}})
+    cluster.gateways.append(made.start())
+    hosts = {name: make_host(Slow(name, 5.0), apps[name]) for name in ("usual", "patient", "hasty")}
+
+    def stall(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nab")
+        connection.ended(30)
+        raise EOFError
+
+    hosts["stalling"] = make_host(each(stall), apps["stalling"])
+
+    def ask(name: str) -> tuple[int, float]:
+        begun = time.monotonic()
+        answer = made.ask(hosts[name].hostname, timeout=50)
+        return answer.status if answer.complete else 0, time.monotonic() - begun
+
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            found = dict(zip(hosts, pool.map(ask, hosts), strict=True))
+    finally:
+        made.stop()
+    assert {name: status for name, (status, _) in found.items()} == {
+        **{"usual": 504, "patient": 200, "hasty": 504},
+        "stalling": 0,
+    }
+    assert found["hasty"][1] < found["usual"][1] < found["patient"][1]
+    assert found["stalling"][1] < 40

@@ -1,0 +1,224 @@
+"""Bodies stream: memory stays, events arrive one by one, and either side's end reaches the
+other.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import pytest
+
+from tests.support.gateway import Gateway, MakeHost, wait_until
+from tests.support.large_bodies import (
+    BODY,
+    GROWTH,
+    MIB,
+    download,
+    settled_growth,
+    sink_and_source,
+    upload_held,
+)
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import Connection, Request, each, serve
+
+
+def more_than(things: Sequence[object], count: int) -> bool:
+    """Whether there are more than `count` things."""
+    return len(things) > count
+
+
+def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: 96 MiB to a client that reads nothing for a while: memory grows by less than 2 MiB."""
+    host = make_host(sink_and_source(threading.Event()))
+    for _ in range(3):
+        download(gateway, host, 32 * MIB, 0.3)
+    assert settled_growth(lambda: download(gateway, host, BODY, 1.0), gateway) < GROWTH
+
+
+def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.6: 96 MiB to a host that reads nothing for a while: memory grows by less than 2 MiB."""
+    hold = threading.Event()
+    host = make_host(sink_and_source(hold))
+    for _ in range(3):
+        upload_held(gateway, host, 32 * MIB, hold, 0.3)
+    assert settled_growth(lambda: upload_held(gateway, host, BODY, hold, 1.0), gateway) < GROWTH
+
+
+@pytest.mark.parametrize("framing", ["chunked", "close"])
+def test_events_arrive_one_by_one(gateway: Gateway, make_host: MakeHost, framing: str) -> None:
+    """3.6: a server-sent event arrives before the next one is written."""
+    taken = threading.Semaphore(0)
+
+    def events(connection: Connection, request: Request) -> None:
+        coding = b"Transfer-Encoding: chunked\r\n" if framing == "chunked" else b""
+        connection.send(
+            b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n" + coding + b"\r\n"
+        )
+        for number in range(5):
+            event = b"data: %d\n\n" % number
+            if framing == "chunked":
+                event = b"%x\r\n%s\r\n" % (len(event), event)
+            connection.send(event)
+            assert taken.acquire(timeout=PATIENCE)
+        connection.send(b"0\r\n\r\n" if framing == "chunked" else b"")
+        connection.close()
+
+    host = make_host(each(events))
+    with gateway.downstream() as client:
+        client.send(f"GET /sse HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        client.final_head()
+        for number in range(5):
+            assert client.until(b"data: %d\n\n" % number) is not None
+            taken.release()
+
+
+def test_interim_answers_pass(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.5, P06: 102 passes unchanged and before the final answer; neither does 103, which many
+    clients take for the answer, nor a 100 that nobody asked for.
+    """
+    go = threading.Event()
+
+    def script(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
+        connection.send(b"HTTP/1.1 103 Early Hints\r\nLink: </b.css>; rel=preload\r\n\r\n")
+        connection.send(b"HTTP/1.1 102 Processing\r\nLink: </a.css>; rel=preload\r\n\r\n")
+        assert go.wait(PATIENCE)
+        connection.reply(b"done")
+
+    host = make_host(each(script))
+    with gateway.downstream() as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        hint = client.head()
+        assert (hint.status, hint.all("link")) == (102, [b"</a.css>; rel=preload"])
+        go.set()
+        assert client.answer().body == b"done"
+
+
+@pytest.mark.parametrize("how", ["fin", "reset", "bad chunk"])
+def test_aborted_request_body_aborts_the_upstream(
+    gateway: Gateway, make_host: MakeHost, how: str
+) -> None:
+    """3.6: an aborted or malformed request body aborts the upstream connection: never a shorter
+    request.
+    """
+    ends: list[bool] = []
+
+    def script(connection: Connection, request: Request) -> None:
+        try:
+            connection.read_body(request)
+        except (EOFError, OSError):
+            ends.append(True)
+            raise
+
+    host = make_host(each(script))
+    with gateway.downstream() as client:
+        client.send(
+            f"POST /abort HTTP/1.1\r\nHost: {host.hostname}\r\n"
+            "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n".encode()
+        )
+        wait_until(lambda: host.upstream.requests, what="head upstream")
+        if how == "fin":
+            client.half_close()
+            client.closed()
+        elif how == "reset":
+            client.reset()
+        else:
+            client.send(b"5;a\rb\r\nhello\r\n0\r\n\r\n")
+            assert client.answer("POST").status == 400
+            assert client.closed()
+    wait_until(lambda: ends, what="upstream connection ended")
+    assert [r.whole for r in host.upstream.requests] == [False]
+    assert gateway.state(host.host_id) == "healthy"
+
+
+@pytest.mark.parametrize("answered", [False, True])
+def test_client_that_goes_away_cancels(
+    gateway: Gateway, make_host: MakeHost, answered: bool
+) -> None:
+    """3.6: a client that goes away cancels the upstream request and never counts against the
+    host.
+    """
+    ended: list[bool] = []
+
+    def script(connection: Connection, request: Request) -> None:
+        if answered:
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc")
+        ended.append(connection.ended())
+        raise EOFError
+
+    host = make_host(each(script))
+    for number in range(5):
+        with gateway.downstream() as client:
+            client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+            wait_until(partial(more_than, host.upstream.requests, number), what="request upstream")
+            if answered:
+                assert client.until(b"abc") is not None
+        wait_until(partial(more_than, ended, number), what="upstream cancelled")
+    assert all(ended)
+    assert gateway.state(host.host_id) == "healthy"
+    host.upstream.script = serve
+    assert gateway.ask(host.hostname).status == 200
+
+
+@pytest.mark.parametrize("how", ["fin", "reset"])
+@pytest.mark.parametrize("framing", ["length", "chunked"])
+def test_cut_answer_is_seen_as_cut(
+    gateway: Gateway, make_host: MakeHost, how: str, framing: str
+) -> None:
+    """3.6: an answer that the host cuts is never made to look whole."""
+    head = {
+        "length": b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc",
+        "chunked": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
+    }[framing]
+
+    begun = threading.Event()
+
+    def script(connection: Connection, request: Request) -> None:
+        connection.send(head)
+        assert begun.wait(PATIENCE)
+        if how == "reset":
+            connection.reset()
+        raise EOFError
+
+    answer = gateway.ask(make_host(each(script)).hostname, begun=begun)
+    assert answer.status == 200
+    assert not answer.complete
+
+
+def test_a_table_change_never_cuts_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.8: a host that leaves while it answers finishes its answer."""
+    go = threading.Event()
+
+    def script(connection: Connection, request: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
+        assert go.wait(PATIENCE)
+        connection.send(b"def")
+
+    host = make_host(each(script))
+    with gateway.downstream() as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        assert client.final_head().status == 200
+        others = [make_host() for _ in range(3)]
+        others[0].upstream.kill()
+        time.sleep(0.2)
+        go.set()
+        assert client.take(6) == b"abcdef"
+
+
+def test_pipelined_requests_are_answered_in_order(gateway: Gateway, make_host: MakeHost) -> None:
+    """RFC 9112 9.3.2: answers to pipelined requests come in order, a slow first one too."""
+
+    def script(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        time.sleep(0.2 if request.raw_target == b"/0" else 0)
+        connection.reply(request.raw_target)
+
+    host = make_host(each(script))
+    with gateway.downstream() as client:
+        client.send(
+            *(f"GET /{n} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode() for n in range(20))
+        )
+        assert [client.answer().body for _ in range(20)] == [b"/%d" % n for n in range(20)]

@@ -1,0 +1,200 @@
+"""Hosts and clients whose TLS ends early, or breaks its rules (contract 3.6, 3.11)."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from smartgw_certs.local import new_authority
+from smartgw_hosts.protocol.challenge import ChallengeResponder
+from tests.support.gateway import Cluster, Host, wait_until
+from tests.support.raw_http import Downstream
+from tests.support.rules_clusters import FAR
+from tests.support.servers import PATIENCE
+from tests.support.tls import ask, serving_https, trusting
+from tests.support.tls_records import Records, forgeable
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each, serve
+
+_EMPTY = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+_PLACES = 40
+# Handshake messages: a type, and the length of what follows (RFC 8446 4).
+_HALF_A_TICKET = b"\x04\0\1\0"
+_HALF_A_KEY_UPDATE = b"\x18\0\0\1"
+_HELLO_REQUEST = b"\0\0\0\0"
+_CLIENT_HELLO = b"\1\0\0\0"
+
+
+class Site:
+    """A gateway that speaks TLS with clients and with hosts."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        authority = new_authority("tests of hosts", FAR, time.time())
+        ca, pem = folder / "hosts.pem", folder / "host.pem"
+        ca.write_bytes(authority.root)
+        pem.write_bytes(b"".join(authority.sign([FAR], time.time())))
+        self._pem, self._folder = pem, folder
+        self.port, https = serving_https(folder)
+        self.gateway = cluster.gateway(
+            {
+                **https,
+                "upstream": {"tls_ca": str(ca)},
+                "limits": {"connections": _PLACES},
+                "deadlines": {"head": 600.0, "keepalive": 600.0},
+            }
+        )
+
+    def host(
+        self, script: Script = serve, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
+    ) -> Host:
+        """A host whose connections have `Records` as their socket."""
+        context = forgeable(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), self._folder)
+        context.load_cert_chain(self._pem)
+        context.maximum_version = version
+
+        def over_tls(connection: Connection) -> None:
+            connection.socket = cast("socket.socket", Records(connection.socket, context))
+            script(connection)
+
+        def responder(host: Host) -> ChallengeResponder:
+            host.address = f"https://{FAR}:{host.upstream.port}"
+            return host.honest()
+
+        return self.gateway.cluster.host(over_tls, responder=responder)
+
+    @contextlib.contextmanager
+    def client(self, context: ssl.SSLContext, hostname: str) -> Iterator[Records]:
+        """A connection after its handshake."""
+        with socket.create_connection(("127.0.0.1", self.port), PATIENCE) as sock:
+            yield Records(sock, context, hostname)
+
+
+@pytest.fixture(scope="module")
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    made = Site(cluster, tmp_path_factory.mktemp("tls"))
+    yield made
+    made.gateway.stop()
+
+
+def records(connection: Connection) -> Records:
+    return cast("Records", connection.socket)
+
+
+def post(host: Host, length: int = 0) -> bytes:
+    return f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {length}\r\n\r\n".encode()
+
+
+def test_an_early_response_of_a_host_that_closes_at_once(site: Site) -> None:
+    """3.6: it reaches the client, also if the gateway's next write meets the host's reset."""
+
+    def refuse(connection: Connection) -> None:
+        connection.head()
+        connection.reply(b"too large", "413 Content Too Large", "Connection: close")
+
+    host = site.host(refuse)
+    for _ in range(20):
+        with site.gateway.downstream() as client:
+            with contextlib.suppress(OSError):
+                client.send(post(host, 100_000_000), bytes(2_000_000))
+            assert client.answer("POST").status == 413
+
+
+def test_close_notify_comes_with_a_response(site: Site) -> None:
+    """3.6: the next write is not sent into that connection, although its socket is still open."""
+
+    def once(connection: Connection) -> None:
+        connection.request()
+        tls = records(connection)
+        tls.plain.sendall(tls.sealed(_EMPTY) + tls.close_notify())
+        connection.ended()
+
+    host = site.host(once)
+    with site.gateway.downstream() as client:
+        client.send(post(host) * 2)
+        assert [client.answer("POST").status for _ in range(2)] == [200, 200]
+
+
+def test_half_close_reaches_a_host(site: Site) -> None:
+    """3.6: as close_notify, and the host can still send."""
+
+    def echo_at_end(connection: Connection, request: Request) -> None:
+        accept(connection, request)
+        connection.send(*iter(lambda: connection.socket.recv(65_536), b""))
+        records(connection).plain.sendall(records(connection).close_notify())
+
+    host = site.host(each(echo_at_end))
+    with site.gateway.downstream() as client:
+        client.send(HANDSHAKE.format(hostname=host.hostname).encode())
+        assert client.head().status == 101
+        client.send(b"\x82\x04last")
+        client.half_close()
+        assert client.rest() == b"\x82\x04last"
+
+
+def test_half_a_handshake_message(site: Site, tmp_path: Path) -> None:
+    """3.11: nothing can be written behind it. The connection ends, and the log stays free."""
+
+    def stall(connection: Connection) -> None:
+        connection.request()
+        tls = records(connection)
+        tls.plain.sendall(tls.sealed(_EMPTY) + tls.forged(_HALF_A_TICKET))
+        connection.ended()
+
+    host = site.host(stall)
+    with site.gateway.downstream() as plain:
+        plain.send(post(host) * 2)
+        assert [plain.answer("POST").status for _ in range(2)] == [200, 502]
+    with site.client(forgeable(trusting(), tmp_path), host.hostname) as client:
+        client.plain.sendall(client.sealed(post(host)) + client.forged(_HALF_A_KEY_UPDATE))
+        with pytest.raises((EOFError, ConnectionResetError)):
+            client.recv(1)
+    site.gateway.in_table()
+    assert "Traceback" not in site.gateway.log()
+
+
+def test_a_client_that_renegotiates_is_let_go(site: Site, tmp_path: Path) -> None:
+    """3.11: each attempt gets an alert, and these would pile up for a client that does not read."""
+    context = forgeable(trusting(), tmp_path)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    with site.client(context, "x.smart-app.test") as client:
+        client.plain.sendall(client.forged(_CLIENT_HELLO))
+        assert client.plain.recv(1_024)[:1] == b"\x15"  # an alert (RFC 5246 6.2.1)
+        assert not client.plain.recv(1_024)
+
+
+def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
+    """3.6: the rest of the body cannot be sent, and the log says why."""
+    begun = threading.Event()
+
+    def renegotiate(connection: Connection) -> None:
+        connection.head()
+        tls = records(connection)
+        tls.plain.sendall(tls.forged(_HELLO_REQUEST))
+        tls.plain.recv(1)  # of the gateway's ClientHello
+        begun.set()
+        while tls.plain.recv(65_536):
+            pass
+
+    host = site.host(renegotiate, ssl.TLSVersion.TLSv1_2)
+    with site.gateway.downstream() as client:
+        client.send(post(host, 4))
+        assert begun.wait(PATIENCE)
+        client.send(b"body")
+        assert client.answer("POST").status == 502
+    wait_until(lambda: f"{FAR} renegotiated TLS" in site.gateway.log())
+
+
+def test_handshakes_of_one_address_leave_places_free(site: Site) -> None:
+    """3.11: also where fewer connections are allowed than handshakes."""
+    host = site.host()
+    with contextlib.ExitStack() as silent:
+        for _ in range(2 * _PLACES):
+            silent.enter_context(Downstream(("127.0.0.1", site.port), source="127.0.0.9"))
+        assert ask(site.gateway, site.port, host.hostname).status == 200

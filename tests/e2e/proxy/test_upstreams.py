@@ -1,0 +1,345 @@
+"""15.9 to 15.12 over real sockets: who gets a request that a route sends somewhere, and what."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import pytest
+
+from smartgw.proxy.upstreams import changes_nothing
+from smartgw.rules.weights import upstreams_of
+from tests.support.faulty_networks import answering_as, arrived
+from tests.support.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.rules_clusters import FAR, Ruled, TlsServer, explained
+from tests.support.servers import free_port
+from tests.support.upstreams import Connection, Upstream, serve
+
+CALLERS = [f"caller-{number}" for number in range(60)]
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
+    """Two clusters that share their state."""
+    folder = tmp_path_factory.mktemp("upstreams")
+    with Ruled(folder, url_check=0.1, url_out=1.0, connect_timeout=10.0) as two:
+        yield two
+
+
+@pytest.mark.parametrize(
+    ("target", "again"),
+    [
+        *((b"/v1/chat/completions?a=1", True), (b"/v1/tokenize", True)),
+        *((b"/v1/responses", False), (b"/v1/responses/r1/cancel", False), (b"/v1/files", False)),
+    ],
+)
+def test_which_calls_of_models_a_tunnel_may_get_again(target: bytes, again: bool) -> None:
+    """13.20: an operation that the operator has added may be a write, which no host gets twice."""
+    request = SimpleNamespace(method=b"POST", target=target)
+    exchange: Any = SimpleNamespace(
+        request=request, vhost=None, routed=SimpleNamespace(deployed="canary")
+    )
+    assert changes_nothing(exchange) is again
+
+
+# ---- 15.9, 15.11: what arrives, wherever that is ----
+
+
+class Place(NamedTuple):
+    """An app and another one of its tenant, whose hosts are where c1 has to look for them."""
+
+    app: str
+    other: str
+    hosts: dict[str, Host]
+
+
+RULES: dict[str, Any] = {
+    "routes": [
+        {"name": "strip", "match": [{"prefix": "/api/"}], "strip_path": True},
+        {"name": "new", "match": [{"prefix": "/new"}], "to": "v2"},
+        {"name": "own", "match": [{"prefix": "/own"}], "preserve_host": False},
+        {"name": "pay", "match": [{"prefix": "/pay/{id}"}], "to": "pay", "strip_path": True},
+        {"name": "its", "match": [{"prefix": "/its"}], "to": "pay", "preserve_host": False},
+        {
+            "name": "changed",
+            "match": [{"prefix": "/one"}],
+            "to": "v2",
+            "plugins": [
+                {"rewrite": {"to": "/two{rest}"}},
+                {"headers": {"request": {"set": {"X-Set": "by us"}, "remove": ["X-Own"]}}},
+            ],
+        },
+    ]
+}
+ROWS = {
+    "/api": ("/", "app", "app", "app"),
+    "/api//x%2Fy/?a=1&b": ("//x%2Fy/?a=1&b", "app", "app", "app"),
+    "/new/x?": ("/new/x?", "v2", "app", "app"),
+    "/own": ("/own", "app", "app", "label"),
+    "/pay/7/now": ("/now", "other", "app", "app"),
+    "/its//": ("/its//", "other", "app", "other"),
+    "/one/x?y=1": ("/two/x?y=1", "v2", "app", "app"),
+}
+"""Path -> the target that arrives, at whose hosts, X-Forwarded-Host, and Host."""
+
+
+@pytest.fixture(scope="module")
+def places(two: Ruled) -> dict[str, Place]:
+    """Where c1 serves, where c2 owns the apps, and where c2 has the only hosts of c1's apps."""
+    found = {}
+    for name, owner, cluster in (
+        ("local", "c1", "c1"),
+        ("forwarded", "c2", "c2"),
+        ("failed over", "c1", "c2"),
+    ):
+        app, other = two.app(owner), two.app(owner)
+        hosts = {
+            "v1": two.host(cluster, app, version="1.9"),
+            "v2": two.host(cluster, app, version="2.1"),
+            "other": two.host(cluster, other),
+        }
+        two.put(other, {"tenant": "acme"})
+        upstreams = {"v2": {"hosts": {"version": "2.*"}}, "pay": {"app": other}}
+        two.rule(app, {**RULES, "upstreams": upstreams}, label=f"label-{app}")
+        found[name] = Place(app, other, hosts)
+    return found
+
+
+@pytest.mark.parametrize("target", ROWS)
+def test_a_request_arrives_alike_wherever_its_host_is(
+    two: Ruled, places: dict[str, Place], target: str
+) -> None:
+    """15.2, 15.9, 15.11: path, Host and all other fields are the same for hosts of this cluster, of
+    the owner's, and of one that serves in need.
+    """
+    arrives, at, forwarded, named = ROWS[target]
+    heads = []
+    for name, place in places.items():
+        hostname = f"label-{place.app}.{BASE_DOMAIN}"
+        answer = two.gateways["c1"].ask(hostname, target, "GET", "X-Own: 1", "Cookie: a=b")
+        assert answer.status == 200, (name, answer.body)
+        assert answer.one("x-failover-cluster") == ("c2" if name == "failed over" else "")
+        asked = [some for some, host in place.hosts.items() if arrived(host, arrives)]
+        assert set(asked) <= {"app": {"v1", "v2"}, "v2": {"v2"}, "other": {"other"}}[at], name
+        got = json.loads(answer.body)
+        assert got["raw_target"] == arrives
+        fields = {key.lower(): value for key, value in got["headers"]}
+        names = {"app": hostname, "label": hostname, "other": f"{place.other}.{BASE_DOMAIN}"}
+        assert (fields["host"], fields["x-forwarded-host"]) == (names[named], names[forwarded])
+        assert ("x-set" in fields, "x-own" in fields) == (
+            arrives[:4] == "/two",
+            arrives[:4] != "/two",
+        )
+        for field in ("via", "x-request-id"):
+            del fields[field]
+        text = json.dumps(fields).replace(place.other, "OTHER").replace(place.app, "APP")
+        heads.append(json.loads(text))
+    assert heads[0] == heads[1] == heads[2]
+
+
+@pytest.mark.parametrize("at", ["c1", "c2"])
+def test_a_write_goes_to_the_owner_of_the_app_that_is_asked(
+    two: Ruled, places: dict[str, Place], at: str
+) -> None:
+    """15.9: from any cluster, though another one owns the app whose route it is."""
+    other, host = places["forwarded"].other, places["forwarded"].hosts["other"]
+    rules = {
+        "routes": [{"name": "pay", "match": [{"prefix": "/"}], "to": "pay"}],
+        "upstreams": {"pay": {"app": other}},
+    }
+    app = two.app("c1")
+    two.rule(app, rules)
+    answer = two.gateways[at].ask(two.hostname(app), f"/write-{at}", "POST", body=b"x")
+    assert (answer.status, arrived(host, f"/write-{at}")) == (200, 1)
+
+
+def test_a_path_that_becomes_a_reserved_one_is_refused(
+    two: Ruled, places: dict[str, Place]
+) -> None:
+    """3.1: nobody gets a host to sign by having a prefix stripped."""
+    place = places["local"]
+    target = "/api/.well-known/smartgw/challenge"
+    answer = two.gateways["c1"].ask(f"label-{place.app}.{BASE_DOMAIN}", target, "POST")
+    assert (answer.status, b"reserved_path" in answer.body) == (404, True)
+
+
+def test_an_app_that_goes_is_told(two: Ruled) -> None:
+    """15.9, 15.10: a suspended app is told as such, and one that the tenant has no more is 502."""
+    other, app = two.app("c1"), two.app("c1")
+    two.host("c1", other)
+    two.put(other, {"tenant": "acme"})
+    rules = {
+        "routes": [{"name": "all", "to": "other"}],
+        "upstreams": {"other": {"app": other}},
+    }
+    two.rule(app, rules)
+    ask = two.gateways["c1"].ask
+    assert ask(two.hostname(app)).status == 200
+    two.put(other, {"tenant": "acme", "state": "suspended"})
+    wait_until(lambda: b"app_suspended" in ask(two.hostname(app)).body, what="suspended")
+    two.put(other, {"tenant": "another"})
+    wait_until(lambda: b"unresolved_upstream" in ask(two.hostname(app)).body, what="gone")
+    assert ask(two.hostname(app)).status == 502
+
+
+# ---- 15.12: weights ----
+
+
+def test_callers_stay_at_their_upstream(two: Ruled) -> None:
+    """15.12: by the formula, at both gateways; `hosts` beside a version are the others. If an
+    upstream has nobody, the next one serves and nothing fails.
+    """
+    app = two.app("c1")
+    hosts = {name: two.host("c1", app, answering_as(name), version=name) for name in ("v1", "v2")}
+    to = {"v2": 30, "hosts": 70}
+    rules = {
+        "routes": [{"name": "all", "to": to}],
+        "upstreams": {"v2": {"hosts": {"version": "v2"}}},
+    }
+    two.rule(app, rules, sticky={"header": "X-User"})
+
+    def ask(at: str, caller: str, method: str = "GET") -> str:
+        answer = two.gateways[at].ask(two.hostname(app), "/", method, f"X-User: {caller}")
+        assert answer.status == 200, answer.body
+        return answer.one("x-host-of")
+
+    names = {"v2": "v2", "hosts": "v1"}
+    expected = {one: names[upstreams_of([*to.items()], app, "all", one)[0]] for one in CALLERS}
+    assert set(expected.values()) == {"v1", "v2"}
+    for at in ("c1", "c2"):
+        assert {one: ask(at, one) for one in CALLERS} == expected
+    hosts["v2"].upstream.kill()
+    for at, method in (("c1", "POST"), ("c2", "GET"), ("c2", "POST")):
+        assert {ask(at, one, method) for one in CALLERS} == {"v1"}
+        assert two.metric(at, "smartgw_passed_on_total") >= 1
+
+
+def test_a_cookie_of_ours_counts_from_its_first_request(two: Ruled) -> None:
+    """15.12: the answer names the caller, which stays where it was (ingress-nginx 12444); apps do
+    not see that.
+    """
+    app = two.app("c1")
+    for version in ("v1", "v2"):
+        two.host("c1", app, version=version)
+    rules = {
+        "routes": [{"name": "all", "to": {"v1": 50, "v2": 50}}],
+        "upstreams": {name: {"hosts": {"version": name}} for name in ("v1", "v2")},
+    }
+    two.rule(app, rules, sticky="cookie")
+    reached: Counter[str] = Counter()
+    for _ in range(20):
+        first = two.gateways["c1"].ask(two.hostname(app), f"/{next(_numbers)}")
+        pairs = [value.partition(b";")[0].decode() for value in first.all("set-cookie")]
+        assert [pair.partition("=")[0] for pair in pairs] == ["smartgw_host", "smartgw_caller"]
+        caller = pairs[1].partition("=")[2]
+        version = upstreams_of([("v1", 50), ("v2", 50)], app, "all", caller)[0]
+        reached[version] += 1
+        for at in ("c1", "c2"):
+            target = f"/{next(_numbers)}"
+            again = two.gateways[at].ask(
+                two.hostname(app), target, "GET", f"Cookie: a=b; {'; '.join(pairs)}"
+            )
+            assert again.all("set-cookie") == []
+            assert ["cookie", "a=b"] in [
+                [k.lower(), v] for k, v in json.loads(again.body)["headers"]
+            ]
+            hosts = [host for host in two.clusters["c1"].hosts if arrived(host, target)]
+            assert [host.version for host in hosts] == [version]
+    assert len(reached) == 2
+
+
+# ---- 15.9, 15.10: addresses that are no hosts' ----
+
+
+def test_an_address_gets_its_own_host_and_path(two: Ruled, tmp_path: Path) -> None:
+    """15.9, 15.11: over TLS, from each cluster itself; no slash that nobody wrote (Kong 6287), and
+    nothing that only hosts understand.
+    """
+    server = TlsServer(tmp_path, two.authority)
+    far = {"match": [{"prefix": "/far"}], "strip_path": True}
+    hostname = two.sent_to({"urls": [f"{server.url}/base/"]}, **far)
+    for at, rest in (("c1", ""), ("c1", "?y"), ("c1", "/"), ("c2", "/x//?y")):
+        answer = two.gateways[at].ask(hostname, f"/far{rest}", "POST", body=b"abc")
+        got = json.loads(answer.body)
+        assert (got["raw_target"], got["body"]) == (f"/base{rest}", 3)
+        fields = {key.lower(): value for key, value in got["headers"]}
+        assert fields["host"] == server.url.removeprefix("https://")
+        assert fields["x-forwarded-host"] == hostname
+        assert [name for name in fields if name.startswith("x-smartgw-")] == []
+    assert server.upstream.errors == []
+
+
+FAULTS = {"name": "mismatch", "expired": "has expired", "key": "another key", "none": ""}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_server_that_does_not_prove_its_name_gets_nothing(
+    two: Ruled, tmp_path: Path, fault: str
+) -> None:
+    """15.9: a certificate for the name, or the pinned key whatever the certificate says; operators
+    are told why.
+    """
+    name = f"other.{FAR}" if fault in ("name", "none") else FAR
+    server = TlsServer(
+        tmp_path, two.authority, name, time.time() - 1e9 if fault == "expired" else 0
+    )
+    upstream: dict[str, Any] = {"urls": [server.url]}
+    if fault == "none":
+        upstream["key"] = server.key
+    elif fault == "key":
+        upstream["key"] = f"sha256//{'A' * 43}="
+    hostname = two.sent_to(upstream)
+    answer = two.gateways["c1"].ask(hostname)
+    assert answer.status == (200 if fault == "none" else 502)
+    assert len(server.upstream.requests) == (fault == "none")
+    told = explained(two.gateways["c1"], hostname)["attempts"][0]["hosts"][0]
+    assert (told["host_id"], told["address"]) == (server.url, server.url)
+    assert FAULTS[fault] in told["fault"]
+    assert bool(told["fault"]) == (fault != "none")
+
+
+def test_addresses_of_others_are_never_dialled(two: Ruled) -> None:
+    """15.9, 2.5: plain HTTP outside host_networks, what is no public address, a gateway's own."""
+    own = two.gateways["c2"].port
+    for url in ("http://192.0.2.1", "https://10.0.0.5", f"http://127.0.0.1:{own}"):
+        answer = two.gateways["c2"].ask(two.sent_to({"urls": [url]}))
+        assert (answer.status, b"upstream_unproven" in answer.body) == (502, True), url
+
+
+def test_an_address_that_fails_gets_nothing_for_a_while(two: Ruled) -> None:
+    """15.10: after five failures in a row 503, and requests again when the time is over."""
+    port = free_port()
+    hostname = two.sent_to({"urls": [f"http://127.0.0.1:{port}"]})
+    ask = two.gateways["c1"].ask
+    assert [ask(hostname).status for _ in range(6)] == [502] * 5 + [503]
+    server = Upstream(serve, port=port)
+    wait_until(lambda: ask(hostname).status == 200, what="the address is asked again")
+    server.close()
+
+
+def test_checks_take_an_address_out_and_back(two: Ruled) -> None:
+    """15.10: after two failures, and two successes."""
+    answers = {"status": "200 OK"}
+
+    def script(connection: Connection) -> None:
+        while True:
+            request = connection.request()
+            checked = request.raw_target == b"/healthz"
+            connection.reply(b"checked", answers["status"] if checked else "200 OK")
+
+    server = Upstream(script)
+    hostname = two.sent_to({"urls": [server.address], "check": "/healthz"})
+    ask = two.gateways["c1"].ask
+    assert ask(hostname).status == 200
+    answers["status"] = "500 No"
+    wait_until(lambda: ask(hostname).status == 503, what="the checks fail")
+    answers["status"] = "302 Found"
+    wait_until(lambda: ask(hostname).status == 200, what="the checks pass")
+    server.close()

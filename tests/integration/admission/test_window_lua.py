@@ -1,0 +1,146 @@
+"""window.lua in a real Valkey says what the memory core says (contract 6.1, 6.6, 8.5)."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from smartgw.admission.shared_counters import BROKEN, SCRIPT, Check, words
+from smartgw.admission.span import SECOND, Span
+from smartgw.admission.store_connection import pack
+from smartgw.admission.window import Window
+from tests.support.gateway import wait_until
+from tests.support.lua_limiter import (
+    CLOCK,
+    FAKE_CLOCK,
+    MINUTE,
+    START,
+    Script,
+    compare,
+    nobody,
+)
+from tests.support.servers import Valkey
+
+# The same script with a clock that the test sets, in a last argument that it does not look at.
+# An acceptance check runs a hundred times as many.
+HISTORIES = 300
+
+
+@pytest.fixture(scope="module")
+def script() -> Iterator[Script]:
+    with Valkey() as server:
+        script = Script(server)
+        yield script
+        script.close()
+
+
+def test_the_fake_clock_is_the_only_difference() -> None:
+    """6.6: what is tried here is the script that gateways run, but for its clock."""
+    assert CLOCK in SCRIPT
+    assert FAKE_CLOCK != SCRIPT
+
+
+def test_random_histories_agree(script: Script) -> None:
+    """6.6: memory core and script agree on random histories, refunds and quotas included."""
+    assert compare(script, range(HISTORIES)) > HISTORIES
+
+
+def test_clocks_that_jump_agree(script: Script) -> None:
+    """6.6: a store's clock that is set back is taken in the same way by both."""
+    for number in range(HISTORIES // 2):
+        dice = random.Random(number)
+        window, now = Window(), START
+        times, waits = [], []
+        for _ in range(30):
+            now += dice.choice(
+                [0, dice.randrange(9 * SECOND), -dice.randrange(90 * SECOND), SECOND]
+            )
+            times.append(now)
+            waits.append(window.charge(now, 2, 20, MINUTE))
+        check = (f"jump {number}", 20, MINUTE.length, 2, 0)
+        answers = script.ask(*(script.command([check], now) for now in times))
+        assert [wait for _, wait, *_ in answers] == waits
+
+
+def test_one_batch_is_many_checks(script: Script) -> None:
+    """R13: checks of one batch are decided one after the other: 100 left, 200 at once, 100 pass."""
+    checks: list[Check] = [("batch", 600, MINUTE.length, 500, 0)]
+    script.ask(script.command(checks, START))
+    batch = words([([("batch", 600, MINUTE.length, 1, 0)], nobody, None, 0.0)] * 200)
+    command = pack(["EVALSHA", script.digest, *batch[2:], START + 1])
+    ((_, *answer),) = script.ask(command)
+    assert answer[::3].count(0) == 100
+    assert answer[1::3] == [*range(501, 601), *[600] * 100]
+
+
+def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
+    """8.5: several windows and a quota are taken in one atomic step or not at all."""
+    group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
+    ((_, wait, *results),) = script.ask(script.command(group, START))
+    assert (wait, results) == (-1, [0, 0, 0, 0])
+    group[1] = ("g2", 15, MINUTE.length, 10, 0)
+    ((_, wait, *results),) = script.ask(script.command(group, START))
+    assert (wait, results) == (0, [10, 60 * SECOND, 10, 60 * SECOND])
+    ((_, wait, *results),) = script.ask(script.command(group, START + 1))
+    assert (wait, results) == (60 * SECOND - 1, [10, 60 * SECOND - 1, 10, 60 * SECOND - 1])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["LPUSH", "alien", "x"],
+        ["SET", "alien", "x"],
+        ["SET", "alien", "W" * 28],
+        ["SET", "alien", "W" * 29],
+        ["SET", "alien", ""],
+    ],
+)
+def test_what_no_gateway_wrote_is_left_alone(script: Script, words: list[str]) -> None:
+    """6.6: a key that holds something else is told, stays as it is, and harms no other check."""
+    script.ask(pack(["DEL", "alien"]), pack(words))
+    before = script.ask(pack(["DUMP", "alien"]))
+    group: list[Check] = [("beside", 5, MINUTE.length, 1, 0), ("alien", 5, MINUTE.length, 1, 0)]
+    ((_, wait, *_),) = script.ask(script.command(group, START))
+    quota: list[Check] = [("alien", 5, 0, 1, 0)]
+    ((_, of_quota, *_),) = script.ask(script.command(quota, START))
+    alone: list[Check] = [("beside", 5, MINUTE.length, 1, 0)]
+    ((_, other, used, _),) = script.ask(script.command(alone, START))
+    assert (of_quota, other, used) == (BROKEN, 0, 1)
+    assert wait == BROKEN
+    assert script.ask(pack(["DUMP", "alien"])) == before
+    script.ask(pack(["DEL", "beside"]))
+
+
+def test_a_full_key_takes_little_memory(script: Script) -> None:
+    """6.7: at most 1.3 KiB a key in the store, and it is gone within two windows."""
+    key = "sg1:{eu-1}:app an-app-with-a-name 2001:db8:ffff::/48"
+    commands = [
+        script.command([(key, 600, MINUTE.length, 1, 0)], START + number * 251_000)
+        for number in range(400)
+    ]
+    script.ask(*commands)
+    size, ttl = script.ask(pack(["MEMORY", "USAGE", key]), pack(["PTTL", key]))
+    assert size <= 1331
+    assert 60_000 < ttl <= 120_000
+
+
+def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> None:
+    """R12: a distinct caller takes at most 250 bytes in the store, and expires in two windows."""
+    count, span = 20_000, Span.of(1).length
+
+    def memory() -> int:
+        text = script.ask(pack(["INFO", "memory"]))[0].decode()
+        return int(text.partition("used_memory:")[2].split()[0])
+
+    script.ask(pack(["FLUSHALL"]))
+    before = memory()
+    for first in range(0, count, 200):
+        names = (
+            f"sg1:{{eu-1}}:app shop 10.1.{n >> 8}.{n & 255}" for n in range(first, first + 200)
+        )
+        batch = words([([(name, 600, span, 1, 0)], nobody, None, 0.0) for name in names])
+        script.ask(pack(["EVALSHA", script.digest, *batch[2:], START]))
+    assert memory() - before < count * 250
+    wait_until(lambda: script.ask(pack(["DBSIZE"])) == [0])

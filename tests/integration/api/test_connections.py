@@ -1,0 +1,169 @@
+"""Connections to the internal listener: their deadlines, and how many there may be."""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import pytest
+from aiohttp import web
+
+from smartgw.api.server import ConnectionTable, serve_on
+from smartgw.config.fields import DeadlinesConfig
+from tests.support.api.server import serving
+
+HASTY = DeadlinesConfig(head=1.0, request_body=1.0, keepalive=1.0, response_body=1.0)
+# Far more than a busy machine adds, and less than the deadlines by default.
+PATIENCE = 9.0
+GET = b"GET / HTTP/1.1\r\nHost: gw\r\n\r\n"
+POST = b"POST / HTTP/1.1\r\nHost: gw\r\nContent-Length: 8\r\n\r\n"
+
+
+async def _answer(request: web.Request) -> web.Response:
+    length = len(await request.read())
+    return web.Response(
+        body=b"x" * int(request.query.get("bytes", "2")), headers={"L": f"{length}"}
+    )
+
+
+def _application() -> web.Application:
+    application = web.Application()
+    application.router.add_route("*", "/", _answer)
+    return application
+
+
+@pytest.fixture
+async def address() -> AsyncIterator[str]:
+    async with serving(_application(), HASTY) as served:
+        yield served
+
+
+class Client:
+    """One connection, over which bytes are sent as they are."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+
+    async def answer(self) -> bytes:
+        """Read the head of an answer with a body of two bytes."""
+        async with asyncio.timeout(PATIENCE):
+            head = await self.reader.readuntil(b"\r\n\r\n")
+            await self.reader.readexactly(2)
+            return head
+
+    async def closed(self) -> bool:
+        """Wait until the server has closed it, whatever it says before."""
+        try:
+            async with asyncio.timeout(PATIENCE):
+                await self.reader.read()
+        except TimeoutError:
+            return False
+        except ConnectionError:
+            pass
+        return True
+
+
+Connect = Callable[[str], Awaitable[Client]]
+
+
+@pytest.fixture
+async def connect() -> AsyncIterator[Connect]:
+    """Connects clients, and ends them after the test."""
+    clients: list[Client] = []
+
+    async def to(address: str) -> Client:
+        host, _, port = address.rpartition(":")
+        clients.append(Client(*await asyncio.open_connection(host, int(port))))
+        return clients[-1]
+
+    yield to
+    for client in clients:
+        client.writer.close()
+        with contextlib.suppress(ConnectionError):
+            await client.writer.wait_closed()
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [b"", GET[:-2], GET + GET[:-2], POST, POST + b"half"],
+    ids=["silent", "half a head", "half a second head", "no body", "half a body"],
+)
+async def test_who_says_nothing_more_is_not_waited_for(
+    connect: Connect, address: str, sent: bytes
+) -> None:
+    """3.11: a head has its deadline, and so has the next part of a body."""
+    client = await connect(address)
+    client.writer.write(sent)
+    assert await client.closed()
+
+
+async def test_an_idle_connection_ends(connect: Connect, address: str) -> None:
+    """3.11: idle keep-alive."""
+    client = await connect(address)
+    client.writer.write(GET)
+    assert b" 200 " in await client.answer()
+    assert await client.closed()
+
+
+async def test_a_dripping_head_ends_and_a_dripping_body_goes_on(
+    connect: Connect, address: str
+) -> None:
+    """3.11: the deadline of a head is for the whole of it; with a body progress counts."""
+    client, slow = await connect(address), await connect(address)
+    slow.writer.write(POST)
+    for _ in range(8):
+        client.writer.write(GET[:1])
+        slow.writer.write(b"x")
+        await asyncio.sleep(0.3)
+    assert b"L: 8" in await slow.answer()
+    assert await client.closed()
+
+
+async def test_who_never_reads_is_not_waited_for() -> None:
+    """3.11: an answer that makes no progress ends."""
+    with socket.create_server(("127.0.0.1", 0)) as sock, socket.socket() as client:
+        runner = await serve_on(_application(), sock, HASTY, 100)
+        try:
+            client.connect(sock.getsockname())
+            client.sendall(GET.replace(b"/ ", b"/?bytes=50000000 "))
+            assert runner.server is not None
+            async with asyncio.timeout(PATIENCE):
+                while not runner.server.requests_count or runner.server.connections:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+        finally:
+            await runner.cleanup()
+
+
+async def test_too_many_connections_end_the_idlest(connect: Connect) -> None:
+    """3.11: bounded in number, and who asks is answered all the same."""
+    async with serving(_application(), most=8) as address:
+        silent = [await connect(address) for _ in range(40)]
+        for _ in range(3):
+            client = await connect(address)
+            client.writer.write(GET)
+            assert b" 200 " in await client.answer()
+        gone = [await one.closed() for one in silent[:30]]
+        assert all(gone)
+
+
+def test_whoever_has_been_idle_longest_gives_way() -> None:
+    """3.11: to one of its own address first; who is being answered stays."""
+    table: ConnectionTable[int] = ConnectionTable(8)
+    for one in range(6):
+        assert table.enter(one, "192.0.2.1") == (True, None)
+    table.answer(0)
+    assert table.enter(6, "192.0.2.1") == (True, 1)  # no more than three quarters
+    assert table.enter(7, "192.0.2.2") == (True, None)
+    assert table.enter(8, "192.0.2.2") == (True, None)
+    assert table.enter(9, "192.0.2.3") == (True, 2)  # all are taken
+    table.rest(0)
+    for one in (3, 4, 5, 6, 7, 8, 9):
+        table.answer(one)
+    assert table.enter(10, "192.0.2.3") == (True, 0)
+    table.answer(10)
+    assert table.enter(11, "192.0.2.4") == (False, None)
+    assert len(table) == 8
+    for one in range(12):
+        table.leave(one)
+    assert len(table) == 0
+    assert table.enter(12, "192.0.2.1") == (True, None)

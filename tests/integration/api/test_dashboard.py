@@ -1,0 +1,371 @@
+"""The operators' page at the internal listener: who is signed in, and who gets nothing."""
+
+import asyncio
+import hashlib
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+from urllib.parse import quote
+
+import pytest
+from aiohttp import ClientResponse, ClientSession, web
+
+from smartgw.api import page
+from smartgw.api.callers.credentials import Credentials
+from smartgw.api.callers.operator import Operator
+from smartgw.api.callers.page_sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
+from smartgw.problems.counts import TrafficCounts
+from smartgw.problems.events import EventKind
+from smartgw_hosts.registry.records import HostRecord
+from tests.support.api.fakes import FakeGateway, FakeHost, api_of
+from tests.support.api.server import serving
+from tests.support.gateway import identity_of
+from tests.support.problems.hosts import host, problems
+
+
+class Visitor:
+    """Whoever speaks to the internal listener, `operator` with the operator's token."""
+
+    def __init__(
+        self,
+        session: ClientSession,
+        address: str,
+        operator: str,
+        gateway: FakeGateway,
+        application: web.Application,
+        credentials: Credentials,
+    ) -> None:
+        self.session, self.address, self.operator = session, address, operator
+        self.gateway, self.application, self.credentials = gateway, application, credentials
+
+    async def ask(self, method: str, path: str, token: str = "", **fields: str) -> tuple[int, Any]:
+        """Return status and body."""
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        url = f"http://{self.address}{path}"
+        async with self.session.request(method, url, headers=headers | fields) as response:
+            return response.status, await response.json()
+
+    async def fields(self, path: str) -> tuple[int, Mapping[str, str]]:
+        """Return status and header."""
+        async with self.session.get(f"http://{self.address}{path}") as response:
+            return response.status, response.headers
+
+    async def follow(self, *paths: str) -> ClientResponse:
+        """Open a stream."""
+        url = f"http://{self.address}/api/v3/live?of={quote(' '.join(paths))}"
+        headers = {"Authorization": f"Bearer {self.operator}"}
+        return await self.session.get(url, headers=headers)
+
+    def change(self, what: str) -> None:
+        """Add an event to those of the gateway."""
+        events = self.gateway.watch.events
+        events.note(EventKind.HOST, "shop-1", what)
+        events.flush(0.0)
+
+
+async def answers(stream: ClientResponse) -> dict[str, Any]:
+    """Return those of the next event that has any."""
+    while True:
+        event = await stream.content.readuntil(b"\n\n", max_size=1 << 26)
+        if found := json.loads(event.removeprefix(b"data: "))["answers"]:
+            return dict(found)
+
+
+@pytest.fixture
+async def visitor() -> AsyncIterator[Visitor]:
+    gateway = FakeGateway()
+    api, credentials = api_of(gateway)
+    application = api.internal("gw.internal")
+    async with serving(application) as address, ClientSession() as session:
+        operator = credentials.operator._token
+        yield Visitor(session, address, operator, gateway, application, credentials)
+
+
+async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
+    """17.18, 17.19: a code is good once, only who may use the API gets one; the page may read."""
+    assert (await visitor.ask("POST", "/page/code"))[0] == 401
+    _, made = await visitor.ask("POST", "/page/code", visitor.operator)
+    status, signed = await visitor.ask("POST", "/page/token", made["code"])
+    assert status == 200
+    for code in (made["code"], "", "x"):
+        status, refused = await visitor.ask("POST", "/page/token", code)
+        assert (status, refused["error"]["reason"]) == (403, "bad_code")
+    token = signed["token"]
+    own = f"http://{visitor.address}"
+    for path in ("/api/v3/problems", "/api/v3/hosts", "/api/v3/status"):
+        assert (await visitor.ask("GET", path, token, Origin=own))[0] == 200
+        assert (await visitor.ask("GET", path, f"{token[:-1]}x"))[0] == 401
+    for method, path in (
+        *(("POST", "/api/v3/drain"), ("PUT", "/api/v3/apps/shop"), ("DELETE", "/api/v3/apps/shop")),
+        ("POST", "/page/code"),
+    ):
+        status, refused = await visitor.ask(method, path, token, Origin=own)
+        assert (status, refused["error"]["reason"]) == (403, "read_only")
+
+
+async def test_who_may_read_changes_nothing(visitor: Visitor) -> None:
+    """17.19, 17.21: each write is refused to a page that may only read (Envoy 42347), and none is a
+    GET, to which an image on any page could lead an operator's browser (Envoy 2769).
+    """
+    sign_in = visitor.credentials.page
+    token = sign_in.token(sign_in.code(time.time()), time.time()) or ""
+    _, described = await visitor.ask("GET", "/api/v3/openapi.json")
+    writes = [
+        (method.upper(), path, operations)
+        for path, operations in described["paths"].items()
+        for method, operation in operations.items()
+        if method != "get" and operation.get("security")
+    ]
+    assert len(writes) > 20
+    for method, path, operations in writes:
+        url = re.sub(r"{\w+}", "x", path)
+        status, refused = await visitor.ask(method, url, token)
+        of_gateways = operations[method.lower()]["security"] == [{"gateway": []}]
+        expected = (401, "unauthorized") if of_gateways else (403, "read_only")
+        assert (status, refused["error"]["reason"]) == expected, (method, url)
+        if "get" not in operations and not of_gateways:
+            assert (await visitor.ask("GET", url, visitor.operator))[0] == 405, url
+
+
+async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
+    """17.19: only where somebody asked for that, and it opens no further page."""
+    _, made = await visitor.ask("POST", "/page/write", visitor.operator)
+    _, signed = await visitor.ask("POST", "/page/token", made["code"])
+    url = f"http://{visitor.address}/api/v3/drain"
+    fields = {"Authorization": f"Bearer {signed['token']}", "Origin": f"http://{visitor.address}"}
+    async with visitor.session.post(url, json={}, headers=fields) as response:
+        assert await response.json() == {"phase": "unready"}
+    for path in ("/page/code", "/page/write"):
+        assert (await visitor.ask("POST", path, signed["token"]))[0] == 403
+
+
+def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
+    """17.18, 17.19: 2 minutes, 12 hours; any gateway of the cluster knows the token."""
+    first, again = PageSignIn(identity_of("c1")), PageSignIn(identity_of("c1"))
+    assert first.token(first.code(0.0), CODE_SECONDS) is None
+    token = first.token(first.code(0.0), CODE_SECONDS - 1)
+    field, end = f"Bearer {token}", CODE_SECONDS - 1 + TOKEN_SECONDS
+    for sign_in in (first, again):
+        assert sign_in.caller(field, end - 1) is not None
+        assert sign_in.caller(field, end) is None
+    writer = first.token(first.code(0.0, Operator.caller), 1.0)
+    assert again.caller(f"Bearer {writer}", 1.0) == Operator.caller
+    for other in (PageSignIn(identity_of("c2")), PageSignIn(None)):
+        assert other.caller(field, 0.0) is None
+    codes = [first.code(0.0) for _ in range(MAX_CODES + 1)]
+    assert [first.token(code, 1.0) is None for code in codes] == [True, *[False] * MAX_CODES]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({"Origin": "http://evil.example"}, {"Origin": "null"}, {"Host": "evil.example"}),
+        # Another program of this machine.
+        {"Origin": "http://127.0.0.1:3000"},
+        # DNS rebinding: the browser takes both for one site.
+        {"Origin": "http://evil.example:9080", "Host": "evil.example:9080"},
+        # Almost that of the proxy in front.
+        {"Origin": "https://ops.example:444", "Host": "ops.example"},
+    ],
+)
+async def test_a_page_of_another_site_gets_nothing(
+    visitor: Visitor, fields: Mapping[str, str]
+) -> None:
+    """17.21: neither the page, nor a code, nor a token, nor what the API knows."""
+    _, made = await visitor.ask("POST", "/page/code", visitor.operator)
+    for method, path, token in (
+        *(("GET", "/", ""), ("POST", "/page/code", visitor.operator)),
+        *(("POST", "/page/token", made["code"]), ("GET", "/api/v3/hosts", visitor.operator)),
+    ):
+        assert (await visitor.ask(method, path, token, **fields))[0] == 403
+    assert (await visitor.ask("POST", "/page/token", made["code"]))[0] == 200
+
+
+async def test_a_proxy_in_front_may_offer_the_page(visitor: Visitor) -> None:
+    """17.20, 17.21: at one of `page.origins`, with a token that it adds."""
+    fields = {"Origin": "https://ops.example", "Host": "ops.example"}
+    assert (await visitor.ask("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
+
+
+async def test_the_page_stands_in_no_frame_and_loads_nothing_from_elsewhere(
+    visitor: Visitor,
+) -> None:
+    """17.13, 17.21: only its own files, and no others of the machine."""
+    status, fields = await visitor.fields("/")
+    assert (status, fields["X-Frame-Options"]) == (200, "DENY")
+    policy = fields["Content-Security-Policy"]
+    assert "default-src 'none'" in policy
+    assert "frame-ancestors 'none'" in policy
+    assert "unsafe" not in policy
+    assert "Set-Cookie" not in fields
+    status, fields = await visitor.fields("/page/lit-html/directives/repeat.js")
+    assert (status, fields["Content-Type"]) == (200, "text/javascript; charset=utf-8")
+    for path in ("/page/..%2F__init__.py", "/page/README.md", "/page/"):
+        assert (await visitor.fields(path))[0] == 404
+
+
+async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
+    """17.13: from any path that is none of the API's, with a slash or without (Traefik 6751); a
+    program is told that nothing is there.
+    """
+    fields = {"Accept": "text/html,application/xhtml+xml;q=0.9"}
+    for path, status in (("/status", 302), ("/dashboard/", 302), ("/api/v3/nothing", 404)):
+        url = f"http://{visitor.address}{path}"
+        async with visitor.session.get(url, headers=fields, allow_redirects=False) as response:
+            assert response.status == status
+    assert (await visitor.fields("/status"))[0] == 404
+
+
+async def test_the_public_listener_has_no_page() -> None:
+    """17.13, 17.19: what signs in at the internal listener opens nothing elsewhere."""
+    api, credentials = api_of(FakeGateway())
+    token = credentials.page.token(credentials.page.code(time.time()), time.time())
+    assert token is not None
+    application = api.public(control=True)
+    async with serving(application) as address, ClientSession() as session:
+        visitor = Visitor(session, address, "", FakeGateway(), application, credentials)
+        assert (await visitor.ask("GET", "/"))[0] == 404
+        assert (await visitor.ask("GET", "/api/v3/hosts", token))[0] == 401
+
+
+async def test_a_stream_has_everything_first_and_then_what_changed(
+    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """17.16: an error is an answer, too; a slow reader gets the newest state only."""
+    monkeypatch.setattr(page, "EVERY", 0.01)
+    async with await visitor.follow("events", "hosts/none", "nothing") as stream:
+        first = await answers(stream)
+        assert first["events"] == {"events": [], "found": 0}
+        assert first["hosts/none"]["error"]["reason"] == "unknown_host"
+        assert first["nothing"]["error"]["reason"] == "not_found"
+        visitor.change("healthy")
+        assert [*await answers(stream)] == ["events"]
+        # More than the kernel and the client take unread.
+        filling = "x" * 10_000_000
+        for number in range(30):
+            visitor.change(f"{number} {filling if number == 0 else ''}")
+            await asyncio.sleep(0.02)
+        seen = 1
+        while "29" not in (await answers(stream))["events"]["events"][-1]["text"]:
+            seen += 1
+        assert seen < 10
+        # Its page turns to the next generation.
+        await visitor.application.shutdown()
+        assert await stream.content.read() == b""
+    async with await visitor.follow("events") as refused:
+        assert refused.status == 503
+
+
+async def test_streams_have_a_bound(visitor: Visitor) -> None:
+    """17.16: 50 of a gateway; one that was closed makes room for another."""
+    streams = [await visitor.follow("problems") for _ in range(page.MAX_STREAMS)]
+    assert {stream.status for stream in streams} == {200}
+    async with await visitor.follow("problems") as refused:
+        assert (await refused.json())["error"]["reason"] == "no_stream"
+    for stream in streams:
+        stream.close()
+    for _ in range(600):
+        async with await visitor.follow("problems") as again:
+            if again.status == 200:
+                return
+        await asyncio.sleep(0.1)
+    pytest.fail("closed streams take the place of others")
+
+
+async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
+    """17.15: they are sorted by any column, filtered, and cut by the gateway, which knows all."""
+    gateway = visitor.gateway
+    gateway.all_hosts = hosts = [
+        *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
+        FakeHost("bank-1", state="unhealthy", apps=("bank",)),
+    ]
+    gateway.watch.hosts.follow(cast(list[HostRecord], hosts), [], 0.0)
+    counts = TrafficCounts()
+    counts.count("shop", "shop-2", 500, 0.1)
+    gateway.watch.traffic.add(counts, 0.0)
+
+    async def told(kind: str, query: str = "") -> tuple[list[str], int, int]:
+        path = f"/api/v3/overview/{kind}?{query}"
+        status, found = await visitor.ask("GET", path, visitor.operator)
+        assert status == 200
+        return [row[f"{kind[:-1]}_id"] for row in found[kind]], found["found"], found["total"]
+
+    assert await told("hosts") == (["bank-1", "shop-3", "shop-1", "shop-2"], 4, 4)
+    assert await told("hosts", "limit=1&sort=-failed") == (["shop-2"], 4, 4)
+    assert await told("hosts", "match=Bank") == (["bank-1"], 1, 4)
+    assert await told("hosts", "app=bank") == (["bank-1"], 1, 1)
+    # What has no latency stands last, whichever way it is sorted.
+    for order in ("median_ms", "-median_ms"):
+        assert (await told("hosts", f"sort={order}"))[0][0] == "shop-2"
+    assert await told("apps") == (["bank", "shop"], 2, 2)
+    assert await told("apps", "sort=-healthy") == (["shop", "bank"], 2, 2)
+    assert (await visitor.ask("GET", "/api/v3/overview/apps?sort=x", visitor.operator))[0] == 400
+    # Ties are in the order of their ids, whichever way it is sorted.
+    for order in ("limit", "-limit"):
+        assert (await told("apps", f"sort={order}"))[0] == ["bank", "shop"]
+    assert (await told("hosts", "limit=3&sort=-failed"))[0] == ["shop-2", "bank-1", "shop-1"]
+
+
+async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
+    """17.13, 17.15: a host that fails its checks is a problem of the first view (Traefik 6166). Its
+    app is first in the list, and is not called fine (Traefik 6599). The others can be left out
+    (HAProxy 1250).
+    """
+    gateway, watch = visitor.gateway, visitor.gateway.watch
+    records = [host("shop-1"), replace(host("bank-1", "lease_expired"), apps=("bank",))]
+    gateway.all_hosts = cast(list[FakeHost], records)
+    watch.hosts.follow(records, [], 0.0)
+    for now in (1.0, 2.0):
+        watch.history.follow(problems(watch.hosts), now)
+    _, found = await visitor.ask("GET", "/api/v3/problems", visitor.operator)
+    assert "1 of 2 hosts of east are lost: bank-1" in found["problems"][0]["message"]
+    _, found = await visitor.ask("GET", "/api/v3/overview/apps", visitor.operator)
+    assert [(app["app_id"], app["healthy"]) for app in found["apps"]] == [("bank", 0), ("shop", 1)]
+    _, found = await visitor.ask("GET", "/api/v3/overview/hosts?match=unhealthy", visitor.operator)
+    assert [one["host_id"] for one in found["hosts"]] == ["bank-1"]
+
+
+async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
+    """17.15: by its request, as in the audit log."""
+    visitor.gateway.all_hosts = [FakeHost("shop-1")]
+    url = f"http://{visitor.address}/api/v3/drain"
+    fields = {"Authorization": f"Bearer {visitor.operator}"}
+    async with visitor.session.post(url, json={"host": "shop-1"}, headers=fields) as response:
+        assert response.status == 200
+    _, listed = await visitor.ask("GET", "/api/v3/changes?match=SHOP", visitor.operator)
+    (change,) = listed["changes"]
+    assert (change["action"], change["author"], change["gateway"]) == (
+        *("drain", "operator"),
+        "east/g1",
+    )
+    path = f"/api/v3/changes/{change['request_id']}"
+    _, full = await visitor.ask("GET", path, visitor.operator)
+    assert full["changes"][0]["before"] == {"state": "healthy"}
+    assert full["changes"][0]["after"] == {"host": "shop-1", "drained": True}
+    assert (await visitor.ask("GET", "/api/v3/changes/x", visitor.operator))[0] == 404
+    assert (await visitor.ask("GET", "/api/v3/changes?match=no", visitor.operator))[1]["found"] == 0
+
+
+async def test_the_page_is_small(visitor: Visitor) -> None:
+    """17.13: at most 100 KiB for a browser that takes compressed files."""
+    names = [f"/page/{name}" for name in page._FILES if not name.endswith(".html")]
+    fields = [(await visitor.fields(path))[1] for path in ("/", *names)]
+    assert sum(int(each["Content-Length"]) for each in fields) < 100 << 10
+
+
+def test_files_of_others_are_as_published() -> None:
+    """17.13: the package has them with version, licence and checksum."""
+    folder = Path(page.__file__).parent / "files"
+    listed = dict(
+        re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())
+    )
+    found = {
+        path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in folder.glob("*/**/*.*")
+        if path.suffix != ".md"
+    }
+    assert listed == found

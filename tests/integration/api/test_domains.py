@@ -1,0 +1,123 @@
+"""Custom domains at the API for signed-in sessions, where the operator opens that (7.1)."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from aiohttp import ClientSession
+
+from smartgw.api import domains
+from smartgw.cli import main
+from smartgw.domain_checks.prober import ProofProber
+from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.domains import life
+from smartgw.domains.proofs import PROVEN, DomainProof
+from smartgw.state.domain_records import Look
+from smartgw.state.records import register
+from tests.e2e.drills.domain_lives import GONE, Table
+from tests.support.api import issuer as issuing
+from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.server import serving
+from tests.support.domains.stores import FollowedStore
+
+DOMAIN = "shop.example.com"
+PATH = f"/api/v3/apps/shop/domains/{DOMAIN}"
+RESERVED = {"mapped": False}
+
+
+class Caller:
+    """Calls a gateway that sessions may ask for domains, as anybody."""
+
+    def __init__(
+        self, session: ClientSession, address: str, dns: Table, store: FollowedStore
+    ) -> None:
+        self.dns, self.store = dns, store
+        self._session, self.address = session, address
+
+    async def __call__(
+        self, role: str, method: str, path: str = PATH, body: object = None
+    ) -> tuple[int, Any]:
+        headers = {"Authorization": f"Bearer {issuing.token(role)}"}
+        url = f"http://{self.address}{path}"
+        async with self._session.request(method, url, json=body, headers=headers) as response:
+            return response.status, await response.json() if response.status != 204 else None
+
+
+@pytest.fixture
+async def call(tmp_path: Path) -> AsyncIterator[Caller]:
+    store, dns = FollowedStore(), Table()
+    watcher = DomainWatcher(store, cast(ProofProber, dns), "east", "g1", lambda: 1)
+    store.watchers = [watcher]
+    await store.write(register(app_id="shop"))
+    gateway = FakeGateway(durable=store, domains=watcher)
+    api, credentials = api_of(gateway, issuing.auth(tmp_path), sessions_claim=True)
+    credentials.start()
+    # Also where services must use the internal listener.
+    async with serving(api.public(control=False)) as address, ClientSession() as session:
+        yield Caller(session, address, dns, store)
+    await credentials.stop()
+    await watcher.stop()
+
+
+async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None:
+    """7.1: asking and looking may be opened to sessions, mapping never."""
+    status, refused = await call("session", "PUT", body={})
+    assert (status, refused["error"]["reason"]) == (403, "not_allowed")
+    status, claim = await call("session", "PUT", body=RESERVED)
+    assert (status, claim["state"], claim["mapped"]) == (201, "pending", False)
+    call.dns.tokens[DOMAIN].add(claim["expected"][1]["value"].partition("=")[2])
+    status, claim = await call("session", "POST", f"{PATH}/check")
+    assert (status, claim["state"], claim["served"]) == (200, "proven", False)
+    assert (await call("service", "PUT", body={}))[1]["served"]
+    # To ask again takes nothing away.
+    assert (await call("session", "PUT", body=RESERVED))[1]["served"]
+    assert (await call("session", "GET"))[1]["served"]
+    assert (await call("session", "DELETE"))[0] == 405
+
+
+async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
+    """7.7: after a mistake is mended one cluster sees it first; the other's hint is the old one."""
+    await call("session", "PUT", body=RESERVED)
+    claim = call.store.desired.claim(DOMAIN, "shop")
+    assert claim is not None
+    call.dns.tokens[DOMAIN].add(claim.token)
+    looks = {
+        name: Look(time.time(), DomainProof.TXT, seen)
+        for name, seen in (("east", PROVEN), ("west", GONE))
+    }
+    await call.store.write(replace(claim, looks=tuple(looks.items())))
+    _, told = await call("session", "GET")
+    assert told["state"] == "pending"
+    assert told["hint"].startswith("east found it, west not yet: no record is there yet: set ")
+
+
+async def test_the_command_checks_again_what_was_mended_at_once(
+    call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """12.4: asked too soon it waits, and does not repeat what was wrong before."""
+    monkeypatch.setattr(life, "ASKED_EVERY", 0.5)
+    monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
+    monkeypatch.setenv("SMARTGW_TOKEN", issuing.token("service"))
+    await call("service", "PUT", body={})
+    _, claim = await call("session", "POST", f"{PATH}/check")
+    assert claim["reason"] == "nothing_there"
+    call.dns.tokens[DOMAIN].add(claim["target"].partition(".")[0])
+    command = ["domains", "check", DOMAIN, "--app", "shop"]
+    assert await asyncio.to_thread(main, command) == 0
+    assert f"{DOMAIN} is served by shop" in capsys.readouterr().out
+
+
+async def test_sessions_fill_no_app_with_claims(
+    call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """7.1: what sessions ask for has a bound, and what was claimed before can be asked again."""
+    monkeypatch.setattr(domains, "_MOST_CLAIMS", 1)
+    assert (await call("session", "PUT", body=RESERVED))[0] == 201
+    assert (await call("session", "PUT", body=RESERVED))[0] == 200
+    other = PATH.replace("shop.example", "blog.example")
+    assert (await call("session", "PUT", other, RESERVED))[0] == 403
+    assert (await call("service", "PUT", other, RESERVED))[0] == 201

@@ -1,0 +1,33 @@
+"""11.1: what becomes of kept connections to the API when the next generation takes over."""
+
+import asyncio
+import socket
+
+import pytest
+from aiohttp import web
+
+from smartgw.api import server
+from smartgw.config.fields import DeadlinesConfig
+from tests.support.servers import PATIENCE
+
+REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
+
+
+@pytest.mark.parametrize("asks", [True, False])
+async def test_a_kept_connection_ends_in_order(monkeypatch: pytest.MonkeyPatch, asks: bool) -> None:
+    """11.1: one more request is answered as the last; a connection that stays idle is closed."""
+    monkeypatch.setattr(server, "_DRAIN_SECONDS", PATIENCE if asks else 0)
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        runner = await server.serve_on(web.Application(), sock, DeadlinesConfig(), 10)
+        reader, writer = await asyncio.open_connection(*sock.getsockname())
+        try:
+            writer.write(REQUEST)
+            assert b"Connection: close" not in await reader.readuntil(b"\r\n\r\n")
+            async with asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
+                tasks.create_task(runner.drain())
+                if asks:
+                    writer.write(REQUEST)
+                assert (b"Connection: close" in await reader.read()) is asks
+        finally:
+            writer.close()
+            await runner.cleanup()

@@ -1,0 +1,215 @@
+"""14.10 to 14.17: what calls reserve, and what answers say that they cost."""
+
+from __future__ import annotations
+
+import json
+import tracemalloc
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.callers.terms import LlmTerms
+from smartgw.calls.body_reader import FILE_TOKENS, TEMPLATE_TOKENS, BadCall, BodyReader
+from smartgw.calls.held_body import HeldBody
+from smartgw.calls.operations import FORMATS
+from smartgw.calls.usage import TokenCounts, UsageReader
+from smartgw_hosts.protocol.strict_json import parse_object
+from tests.support.cases import calls as call_cases
+from tests.support.cases.domains import Part
+from tests.support.paths import REPO
+
+CHAT = FORMATS[b"/v1/chat/completions"]
+TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=8) | st.sampled_from(
+    ["type", "image", "data:,x", "Q" * 300, 'a"b\\', "\U0001f30d"]
+)
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-9, 10**9) | st.floats(-1e9, 1e9) | TEXT,
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT, inner, max_size=4),
+    max_leaves=12,
+)
+
+
+@pytest.mark.parametrize(
+    "part",
+    [call_cases.operations, call_cases.calls, call_cases.usage, call_cases.buckets],
+    ids=lambda p: p.__name__,
+)
+def test_cases(part: Part) -> None:
+    """14.10 to 14.17: every case of tests/data/admission comes out as it says."""
+    outcomes = list(part(REPO / "tests/data/admission"))
+    assert outcomes
+    assert [(name, got) for name, want, got in outcomes if got != want] == []
+
+
+def measured(value: Any) -> tuple[int, int, int, int]:
+    """Return bytes of text, bytes of files, numbers in lists and files, by the words of 14.13."""
+    text = coded = numbers = files = 0
+    if isinstance(value, str):
+        size = len(value.encode())
+        is_coded = value.startswith("data:") or value == "Q" * 300
+        return (0, size, 0, 0) if is_coded else (size, 0, 0, 0)
+    if isinstance(value, dict):
+        text = sum(len(name.encode()) for name in value)
+        inner = [*value.values()]
+    elif isinstance(value, list):
+        inner = value
+        numbers = sum(type(each) in (int, float) for each in value)
+    else:
+        return 0, 0, 0, 0
+    for each in map(measured, inner):
+        text, coded = text + each[0], coded + each[1]
+        numbers, files = numbers + each[2], files + each[3]
+    if isinstance(value, dict) and value.get("type") == "image":
+        return text, 0, numbers, files + 1
+    return text, coded, numbers, files
+
+
+@given(st.dictionaries(TEXT, VALUES, max_size=5), st.integers(1, 9), st.booleans(), st.booleans())
+def test_a_prompt_is_measured_in_parts(
+    body: dict[str, Any], step: int, ascii_only: bool, pretty: bool
+) -> None:
+    """14.13: the prompt is the same however the body is written, and cut into parts."""
+    data = json.dumps(body, ensure_ascii=ascii_only, indent=1 if pretty else None).encode()
+    reader = BodyReader()
+    for start in range(0, len(data), step):
+        reader.feed(data[start : start + step])
+    reader.finish()
+    text, coded, numbers, files = measured(body)
+    tokens = TEMPLATE_TOKENS + -(-(text + coded) // 2) + numbers + FILE_TOKENS * files
+    assert reader.prompt(LlmTerms()) == tokens
+    for name, (start, end) in reader.members.items():
+        assert json.loads(data[start:end]) == body[name.decode()]
+
+
+@given(st.dictionaries(TEXT, VALUES, max_size=3), st.data())
+def test_only_strict_json_is_a_call(body: dict[str, Any], data: st.DataObject) -> None:
+    """14.15: what a strict parser refuses is no call, and nothing else."""
+    text = bytearray(json.dumps(body).encode())
+    for _ in range(data.draw(st.integers(1, 2))):
+        place = data.draw(st.integers(0, len(text) - 1))
+        text[place : place + data.draw(st.integers(0, 1))] = data.draw(
+            st.sampled_from([b"", b" ", b",", b'"', b"\\", b"{", b"]", b"0", b"e", b"-", b"\xc3"])
+        )
+    try:
+        parse_object(bytes(text))
+        good = True
+    except ValueError as error:
+        good = "out of range" in str(error)  # a number as 1e999, which is JSON
+    reader = BodyReader()
+    try:
+        reader.feed(bytes(text))
+        reader.finish()
+    except BadCall:
+        assert not good, text
+    else:
+        assert good, text
+
+
+def test_a_changed_body_keeps_all_else() -> None:
+    """14.14: members change where they stand, new ones come last, all else stays byte for byte."""
+    body = HeldBody()
+    for part in (b' {"model":"a" , "n"', b':1.50, "max_tokens" : nu', b'll,"x":{}}\n'):
+        body.feed(part)
+    body.finish()
+    changed = body.changed({"stream": True, "max_tokens": 5, "model": "b"})
+    expected = b' {"model":"b" , "n":1.50, "max_tokens" : 5,"x":{}, "stream": true}\n'
+    assert b"".join(changed) == expected
+
+
+def test_a_body_in_many_pieces_is_held_in_few_parts() -> None:
+    """14.12: what a client sends byte by byte takes no more memory and time than other bodies."""
+    body, data = HeldBody(), json.dumps({"a": "x" * 20_000}).encode()
+    for octet in data:
+        body.feed(bytes((octet,)))
+    assert len(body.parts) < 10
+    assert b"".join(body.parts) == data
+
+
+@pytest.mark.parametrize("place", ["first", "middle", "last"])
+@pytest.mark.parametrize("kind", ["numbers", "one string"])
+def test_usage_is_read_in_little_memory(place: str, kind: str) -> None:
+    """14.17: 64 KiB are held at most, however large the answer, and wherever its usage stands."""
+    usage, part = b'"usage": {"prompt_tokens": 8, "total_tokens": 8}', b"0.12345678, " * 5_000
+    if kind == "one string":
+        part = b"Zm9vYmFy" * 8_000
+    much = [b'"data": [[', *[part] * 30, b"0]]"]
+    if kind == "one string":
+        much = [b'"data": "', *[part] * 30, b'"']
+    more = [b", ", *much]
+    parts = {
+        "first": [b"{", usage, *more, b"}"],
+        "middle": [b"{", *much, b", ", usage, b', "more": [', *[b"1," * 9_000] * 9, b"1]}"],
+        "last": [b"{", *much, b", ", usage, b"}"],
+    }[place]
+    reader = UsageReader(FORMATS[b"/v1/embeddings"], streamed=False)
+    tracemalloc.start()
+    try:
+        before, _ = tracemalloc.get_traced_memory()
+        most = 0
+        for each in parts:
+            reader.feed(each)
+            most = max(most, tracemalloc.get_traced_memory()[0] - before)
+        reader.finish()
+    finally:
+        tracemalloc.stop()
+    assert reader.tokens == TokenCounts(8, 0, 8 - 8)
+    assert most < 65_536
+
+
+def test_events_pass_as_they_come() -> None:
+    """14.14: a client gets each event at once, whatever ends its lines, but for one of usage."""
+    for end in (b"\n", b"\r\n", b"\r"):
+        reader = UsageReader(CHAT, streamed=True, hides=True)
+        event = b'data: {"choices": [{"delta": {}}]}' + 2 * end
+        usage = b'data: {"choices": [], "usage": {"prompt_tokens": 1, "completion_tokens": 1}}'
+        assert reader.feed(event) == event
+        assert reader.feed(event[:9]) == b""
+        assert reader.feed(event[9:]) == event
+        assert b"".join(reader.feed(bytes([octet])) for octet in usage + 2 * end) == b""
+        assert reader.feed(b"data: [DONE]" + 2 * end) == b"data: [DONE]" + 2 * end
+        assert (reader.ended, reader.tokens) == (True, TokenCounts(1, 0, 1))
+
+
+def test_a_long_event_is_not_held() -> None:
+    """14.17: an event that is longer than what may be held passes, usage and all."""
+    reader = UsageReader(FORMATS[b"/v1/responses"], streamed=True, hides=True)
+    usage = b'"usage": {"input_tokens": 3, "output_tokens": 4}'
+    parts = [b'data: {"type": "response.completed", "response": {"output": "', *[b"x" * 9_999] * 9]
+    parts += [b'", ', usage, b"}}\n\n"]
+    assert b"".join(map(reader.feed, parts)) == b"".join(parts)
+    assert (reader.ended, reader.tokens) == (True, TokenCounts(3, 0, 4))
+
+
+@given(st.data())
+def test_a_stream_is_read_alike_however_it_is_cut(data: st.DataObject) -> None:
+    """14.17: with any ends of lines and a byte order mark, only the events of usage are missing."""
+    usage = b'data: {"choices": [], "usage": {"prompt_tokens": %d, "completion_tokens": 1}}'
+    plain = (b'data: {"choices": [{}], "usage": null}', b": ping", b'data: {"choices": []}')
+    ends = st.sampled_from((b"\n\n", b"\r\n\r\n", b"\r\r", b"\n\r\n", b"\r\n\n"))
+    sent = shown = data.draw(st.sampled_from((b"", "\ufeff".encode())))
+    last = None
+    for kind, end in data.draw(st.lists(st.tuples(st.integers(0, 5), ends), max_size=6)):
+        if kind < len(plain):
+            sent, shown = sent + plain[kind] + end, shown + plain[kind] + end
+        else:
+            sent, last = sent + usage % kind + end, TokenCounts(kind, 0, 1)
+    near = [place + step for place, octet in enumerate(sent) if octet < 0x20 for step in (0, 1, 4)]
+    cuts = sorted({0, len(sent), *data.draw(st.lists(st.sampled_from([1, 2, *near])))})
+    reader = UsageReader(CHAT, streamed=True, hides=True)
+    got = b"".join(reader.feed(sent[start:stop]) for start, stop in pairwise(cuts))
+    assert (got + reader.finish(), reader.tokens) == (shown, last)
+
+
+def test_many_names_count_as_the_memory_that_they_take() -> None:
+    """14.12: that is many times the size of the body."""
+    body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
+    tracemalloc.start()
+    try:
+        body.feed(data)
+        body.finish()
+        assert 10 * len(data) < tracemalloc.get_traced_memory()[0] < 1.2 * body.memory
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,201 @@
+"""The certificates' records in their file, whatever happens to it (contract 9.9, 11.2)."""
+
+import contextlib
+import resource
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import nats
+import pytest
+
+from smartgw.certificates import bucket as bucket_module
+from smartgw.certificates.bucket import RecordBucket
+from smartgw.certificates.kept import KeptRecords, RecordReader
+from smartgw.certificates.records import CertificateRecord, certificate_key
+from smartgw.state import follow
+from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw_hosts.bus.client import Bus
+from tests.support.jetstream_api import back_up, put_back
+from tests.support.servers import Nats
+from tests.support.state_stores import until
+
+BUCKET = "records"
+WRITER = """
+import itertools, sys
+from pathlib import Path
+from smartgw.certificates.kept import KeptRecords
+from smartgw.state.desired import KeyValueEntry
+records = KeptRecords(Path(sys.argv[1]))
+for number in itertools.count(1):
+    records.put(KeyValueEntry(f"key-{number % 50}", bytes(3_000), number, 0.0))
+    if number % 100 == 0:
+        records.tidy()
+    print(number, flush=True)
+"""
+
+
+def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
+    """11.2: what was written is there after SIGKILL, and the file stays as small as its content."""
+    path = tmp_path / "records.db"
+    writer = subprocess.Popen(
+        [sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True
+    )
+    assert writer.stdout is not None
+    with writer:
+        lines = [writer.stdout.readline() for _ in range(333)]
+        writer.kill()
+        last = int([*lines, *writer.stdout][-1])
+    records = KeptRecords(path)
+    revisions = records.revisions([f"key-{number}" for number in range(50)])
+    assert set(revisions.values()) in ({*range(last - 49, last + 1)}, {*range(last - 48, last + 2)})
+    assert path.stat().st_size < 500_000
+    assert path.stat().st_mode & 0o077 == 0
+
+
+def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
+    """11.2: a gateway starts, and has all from the bucket again."""
+    path = tmp_path / "records.db"
+    path.write_bytes(b"no database" * 1_000)
+    records = KeptRecords(path)
+    assert (len(records), records.known) == (0, ("", 0))
+
+
+async def test_damage_is_mended_while_the_gateway_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """11.2, 9.9: a start does not wait for a look at the whole file. When damage is found, all is
+    read again, and workers see it.
+    """
+    monkeypatch.setattr(bucket_module, "TELL_SECONDS", 0.0)
+    keys, path = [f"key-{number}" for number in range(60)], tmp_path / "records.db"
+
+    async def run(url: str, new: Sequence[str] = ()) -> None:
+        """Write these records, and wait until the file has all."""
+        records, reader = KeptRecords(path), RecordReader(path)
+
+        def whole() -> bool:
+            with contextlib.suppress(sqlite3.DatabaseError):
+                return all(reader.get(key) is not None for key in keys)
+            return False
+
+        assert not whole()
+        bus = Bus((url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        bucket.start()
+        await bus.start()
+        try:
+            await until(lambda: bucket.loaded)
+            for key in new:
+                await bucket.write(key, bytes(3_000), 0)
+            await until(whole)
+        finally:
+            await bucket.stop()
+            await bus.stop()
+            reader.close()
+            records.close()
+
+    async with Nats(jetstream=True) as server:
+        await run(server.url, keys)
+        with path.open("r+b") as file:
+            file.seek(path.stat().st_size // 2)
+            file.write(bytes(50_000))
+        await run(server.url)
+
+
+async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
+    """9.9: what could not be written is read again; a deleted file is told, and not made anew."""
+    records = KeptRecords(tmp_path / "records.db")
+    bus = Bus(("nats://127.0.0.1:1",), name="gw")
+    bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    for full in (True, False):
+        sweep = FullSync("bucket", 1, replace=True)
+        bucket.begin(sweep)
+        bucket.take(KeyValueEntry("one", bytes(3_000), 1, 0.0), swept=True)
+        if full:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+        else:
+            records.path.unlink()
+        try:
+            with pytest.raises(follow.Lost, match="cannot be kept"):
+                await bucket.end(sweep)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        bucket.abandon()
+        assert bucket.unkept
+        assert (bucket.known, len(records)) == (("", 0), 0)
+    # Nor by a worker that starts.
+    reader = RecordReader(records.path)
+    with pytest.raises(sqlite3.Error):
+        reader.get("one")
+    reader.close()
+    assert not records.path.exists()
+
+
+def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
+    """9.3: a gateway that starts answers for the orders of others, however many names there are."""
+    records = KeptRecords(tmp_path / "records.db")
+    for name, holder in (("a.test", ""), ("b.test", "gw-2"), ("c.test", "")):
+        record = CertificateRecord((name,), holder=holder)
+        records.put(KeyValueEntry(certificate_key(name), record.encode(), 1, 0.0))
+    assert records.urgent() == [certificate_key("b.test")]
+
+
+async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
+    """9.9: a restored backup replaces all records at once; one that was read before is kept."""
+    async with Nats(jetstream=True) as server:
+        client = await nats.connect(server.url)
+        bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        records = KeptRecords(tmp_path / "records.db")
+        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 0.2, records, lambda _: None)
+        reader = RecordReader(records.path)
+
+        def values() -> dict[str, bytes | None]:
+            entries = {key: reader.get(key) for key in ("one", "two", "three")}
+            return {key: entry.value for key, entry in entries.items() if entry is not None}
+
+        bucket.start()
+        await bus.start()
+        try:
+            await until(lambda: bucket.loaded)
+            await bucket.write("one", b"1", 0)
+            await bucket.write("two", b"1", 0)
+            backup = await back_up(client, BUCKET)
+            await until(lambda: "two" in values())
+            await bucket.write("one", b"2", bucket.revision("one"))
+            await bucket.write("three", b"1", 0)
+            await bucket.write("two", None, bucket.revision("two"))
+            await until(lambda: values() == {"one": b"2", "three": b"1"})
+            await put_back(client, BUCKET, backup)
+            await until(lambda: values() == {"one": b"1", "two": b"1"})
+        finally:
+            await bucket.stop()
+            await bus.stop()
+            await client.close()
+        assert records.known == bucket.known
+
+
+async def test_a_locked_file_costs_no_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """9.3: an authority would ask a gateway for an answer that it has missed."""
+    monkeypatch.setattr(follow, "SOON", 3_600.0)
+    async with Nats(jetstream=True) as server:
+        bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        records = KeptRecords(tmp_path / "records.db")
+        bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        bucket.start()
+        await bus.start()
+        try:
+            await until(lambda: bucket.loaded)
+            with contextlib.closing(sqlite3.connect(records.path, isolation_level=None)) as other:
+                other.execute("BEGIN IMMEDIATE")
+                await bucket.write("one", b"1", 0)
+                await until(lambda: bucket.fault)
+            await until(lambda: "one" in records.revisions(["one"]))
+        finally:
+            await bucket.stop()
+            await bus.stop()

@@ -1,0 +1,154 @@
+"""Which gateway a command asks, and which token it shows."""
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from smartgw import cli
+from smartgw.cli import CommandError
+from smartgw.cli.endpoint import (
+    ApiEndpoint,
+    Unreachable,
+    ask,
+    ask_any,
+    ask_each,
+    endpoints,
+    name_silent,
+)
+from tests.support.api.server import serving
+
+
+@pytest.fixture(autouse=True)
+def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
+        monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
+
+
+def found(folder: Path | None, *words: str) -> list[ApiEndpoint]:
+    named = [] if folder is None else ["--dir", str(folder)]
+    return endpoints(cli._parser("hosts").parse_args(["hosts", *named, *words]))
+
+
+def test_where_the_endpoint_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """12.4: the option, then SMARTGW_ENDPOINT, then a demo, then the default."""
+    assert found(None) == [ApiEndpoint("127.0.0.1:9080")]
+    folder = tmp_path / ".demo"
+    folder.mkdir()
+    demo = folder / "demo.json"
+    for broken in ("", "[]", "{", '{"clusters": [{"internal": "127.0.0.1:9"}, {"x": 1}]}'):
+        demo.write_text(broken)
+        assert found(None) == [ApiEndpoint("127.0.0.1:9080")]
+        with pytest.raises(CommandError, match="no demo is described there"):
+            found(folder)
+        assert found(folder, "--endpoint", "h:1") == [ApiEndpoint("h:1")]
+    demo.write_text('{"clusters": [{"internal": "127.0.0.1:9"}], "tokens": null}')
+    assert found(folder) == [ApiEndpoint("127.0.0.1:9")]
+    demo.write_text(
+        '{"clusters": [{"internal": "h:1"}, {"internal": "h:2"}], "tokens": {"service": "t"}}'
+    )
+    assert found(folder) == [ApiEndpoint("h:1", "t"), ApiEndpoint("h:2", "t")]
+    assert found(folder, "--endpoint", "h:2") == [ApiEndpoint("h:2", "t")]
+    # The demo's token is not shown to others.
+    monkeypatch.setenv("SMARTGW_ENDPOINT", "[::1]:9080")
+    assert found(folder) == [ApiEndpoint("[::1]:9080")]
+    assert found(folder, "--endpoint", "127.0.0.1:7") == [ApiEndpoint("127.0.0.1:7")]
+
+
+def test_where_the_token_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """12.4: the options, then the environment, then the demo."""
+    file, other = tmp_path / "token", tmp_path / "other"
+    file.write_text("from-file\n")
+    other.write_text("from-other\n")
+    monkeypatch.setenv("SMARTGW_TOKEN_FILE", str(file))
+    assert found(None)[0].token == "from-file"
+    monkeypatch.setenv("SMARTGW_TOKEN", "from-env")
+    assert found(None)[0].token == "from-env"
+    assert found(None, "--token-file", str(other))[0].token == "from-other"
+    assert found(None, "--token", "given")[0].token == "given"
+    with pytest.raises(CommandError, match="the token cannot be read"):
+        found(None, "--token-file", str(tmp_path / "none"))
+    assert "given" not in repr(found(None, "--token", "given"))
+
+
+@pytest.mark.parametrize("text", ["", "\n", "se cret", "secret\nother", "secret\x00", "x" * 20_000])
+def test_what_cannot_be_a_token_is_not_shown(tmp_path: Path, text: str) -> None:
+    """12.4: an empty or broken file is told as such, and no piece of it is printed."""
+    file = tmp_path / "token"
+    file.write_text(text)
+    for words in (["--token-file", str(file)], ["--token", text]):
+        with pytest.raises(CommandError, match="holds no token") as refused:
+            found(None, *words)
+        assert "secret" not in str(refused.value)
+
+
+async def test_a_change_without_an_answer_may_be_made(tmp_path: Path) -> None:
+    """10.3: what had left is not told as if nobody was there, nor sent to another gateway."""
+    asked: list[str] = []
+
+    async def go_away(request: web.Request) -> web.Response:
+        asked.append(request.method)
+        assert request.transport is not None
+        request.transport.abort()
+        return web.Response()
+
+    application = web.Application()
+    application.router.add_route("*", "/x", go_away)
+    async with serving(application) as address:
+        gateways = [ApiEndpoint(address), ApiEndpoint(address)]
+        for method in ("PUT", "DELETE", "POST"):
+            with pytest.raises(Unreachable, match="may be made all the same") as refused:
+                await asyncio.to_thread(ask_any, gateways, method, "/x", {})
+            assert refused.value.changed
+        with pytest.raises(Unreachable, match="no gateway answers") as refused:
+            await asyncio.to_thread(ask_any, gateways, "GET", "/x")
+        assert not refused.value.changed
+    assert asked == ["PUT", "DELETE", "POST", "GET", "GET"]
+
+
+@pytest.mark.parametrize(
+    "address", ["127.0.0.1:1", "h:0", "h:65536", "ftp://h", "http://h/path", "http://[", "a b"]
+)
+def test_nobody_there(address: str) -> None:
+    """12.4: what cannot be asked is told with a remedy."""
+    with pytest.raises(Unreachable, match="--endpoint HOST:PORT"):
+        ask(ApiEndpoint(address), "GET", "/x")
+
+
+def test_all_gateways_are_asked_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+    """12.4: what some say is had though others fail; these are named, with the reason."""
+    together = threading.Barrier(3, timeout=30)
+
+    def question(gateway: ApiEndpoint) -> dict[str, str]:
+        together.wait()
+        if gateway.address == "b:1":
+            raise CommandError("is not ready; ask again")
+        if gateway.address == "c:1":
+            raise Unreachable("no gateway answers at c:1 (refused); start one")
+        return {"said": gateway.address}
+
+    found = ask_each([ApiEndpoint("a:1"), ApiEndpoint("b:1"), ApiEndpoint("c:1")], question)
+    assert found[0] == {"endpoint": "a:1", "said": "a:1"}
+    assert name_silent("hosts", found) == 1
+    assert capsys.readouterr().err.splitlines() == [
+        "smartgw hosts: b:1: is not ready",
+        "smartgw hosts: no gateway answers at c:1 (refused)",
+    ]
+    assert name_silent("hosts", found[:1]) == 0
+
+
+def test_what_all_refuse_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+    """12.4: a question that is none is wrong everywhere, and is told with what would be right."""
+    found = [{"endpoint": name, "error": "client: no address; write 192.0.2.1"} for name in "ab"]
+    assert name_silent("explain", found) == 1
+    told = "smartgw explain: client: no address; write 192.0.2.1\n"
+    assert capsys.readouterr().err == told
+
+
+def test_a_fault_of_ours_is_not_an_answer() -> None:
+    """12.4: an error that no gateway has caused ends the command."""
+    with pytest.raises(ZeroDivisionError):
+        ask_each([ApiEndpoint("a:1")], lambda gateway: {"x": 1 // 0})

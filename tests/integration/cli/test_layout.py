@@ -1,0 +1,121 @@
+"""12.4: All output fits 80 columns."""
+
+import os
+import pty
+import termios
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.cli.layout import WIDTH, beside, clean, duration, folded, packed, redraw, table
+from tests.support.nursery import Forked, nursery
+from tests.support.programs import SMARTGW
+from tests.support.servers import PATIENCE
+
+WORDS = st.text("ab1-.:/é", max_size=40)
+CELLS = st.lists(WORDS, max_size=8).map(" ".join)
+
+
+@given(st.integers(1, 6).flatmap(lambda n: st.lists(st.tuples(*[CELLS] * n), min_size=1)))
+def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
+    """12.4: Whatever stands in its cells, a table has 80 columns at most, and all of it."""
+    lines = list(table(rows))
+    assert max(map(len, lines)) <= WIDTH
+    told = sorted("".join("".join(row) for row in rows).replace(" ", ""))
+    assert sorted("".join(lines).replace(" ", "")) == told
+
+
+def test_a_table_for_people() -> None:
+    """12.4: Sentences of the last column get lines of their own, and words are broken last, so
+    that addresses and commands can still be copied.
+    """
+    address = "http://gateway-17.internal.example:9000"
+    why = "by an operator; smartgw drain --host shop-1 --undo"
+    apps = "shop, blog, accounts, orders, search"
+    rows = [("HOST", "ADDRESS", "APPS", "REASON"), ("shop-1", address, apps, why)]
+    assert list(table([*rows, ("shop-2", address, "shop", "verified")])) == [
+        f"HOST    {'ADDRESS':<39}  {'APPS':<17}  REASON",
+        f"shop-1  {address}  shop, blog,",
+        f"{'':49}accounts, orders,",
+        f"{'':49}search",
+        f"    {why}",
+        f"shop-2  {address}  {'shop':<17}  verified",
+    ]
+
+
+def test_a_duration_stays_in_one_piece() -> None:
+    """12.4: Of the cells that can be wrapped, lists are, and a number keeps its unit."""
+    row = ("host-ed20056512bea264", "unhealthy", "13 m", "127.0.0.1:36589" * 2, "a, b, c", "left")
+    assert "  13 m  " in next(iter(table([row])))
+
+
+@given(CELLS, st.integers(20, 90))
+def test_long_lines_are_folded(line: str, columns: int) -> None:
+    """12.4: A line that is too long goes on in the next ones, further in. Only a word that is
+    longer than a line stays whole, so that it can be copied.
+    """
+    first, *rest = folded(f"  {line}", columns)
+    assert all(len(each) <= columns or " " not in each.strip() for each in (first, *rest))
+    assert all(each.startswith(" " * 6) for each in rest)
+    assert "".join([first, *rest]).replace(" ", "") == line.replace(" ", "")
+
+
+def test_text_beside_its_heading() -> None:
+    """12.4: Facts and sentences go on below their beginning."""
+    assert beside("limit  ", "a " * 60)[1].startswith("       a")
+    assert beside("limit  ", "") == ["limit"]
+    facts = [f"fact {number:02}" for number in range(12)]
+    first, second = packed("gateway   ", facts, " · ", 80)
+    assert first.endswith("fact 06 ·")
+    assert second == "          fact 07 · fact 08 · fact 09 · fact 10 · fact 11"
+
+
+def test_what_is_drawn_anew_fits_the_screen(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """17.22: `status --watch` fits the terminal, and says how much is left."""
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((80, 24)))
+    redraw(["first", "long " * 20, *map(str, range(98))], 2)
+    lines = capfd.readouterr().out.splitlines()
+    assert len(lines) == 21
+    assert lines[0] == "\x1b[2J\x1b[Hfirst"
+    assert lines[-1] == "... and 81 more lines; see smartgw top"
+    redraw(["all"], 0)
+    assert capfd.readouterr().out == "\x1b[2J\x1b[Hall\n"
+
+
+def test_nothing_steers_a_terminal() -> None:
+    """12.4: Whatever others chose is shown as text."""
+    assert clean("a\x1b[2J\r\nb\u202ec") == "a?[2J??b?c"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [(0.4, "0 s"), (61, "1 m 1 s"), (3600, "1 h 0 m"), (90_000, "1 d 1 h")],
+)
+def test_durations(seconds: float, text: str) -> None:
+    """1.5: since when, readable."""
+    assert duration(seconds) == text
+
+
+def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
+    """What a command prints to a terminal that has so many columns."""
+    ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (24, columns))
+    environment = {name: text for name, text in os.environ.items() if name != "COLUMNS"}
+    environment |= {"TERM": "xterm-256color"} | variables
+    Forked(nursery().start([*SMARTGW, *words], theirs, theirs, env=environment)).wait(PATIENCE)
+    os.set_blocking(ours, False)
+    with os.fdopen(theirs), os.fdopen(ours, "rb", buffering=0) as terminal:
+        return b"".join(iter(lambda: terminal.read(65_536) or b"", b"")).decode()
+
+
+@pytest.mark.parametrize("words", [("status",), ("apps", "shoow"), ("--help",)])
+def test_errors_and_help_at_a_terminal(words: tuple[str, ...]) -> None:
+    """12.4: Errors are broken where a person reads them, and have no colours with NO_COLOR."""
+    for columns in (80, 200):
+        said = at_a_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
+        assert "smartgw" in said
+        assert max(map(len, said.splitlines())) <= WIDTH
+        assert "\x1b" not in said

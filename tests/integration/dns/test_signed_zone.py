@@ -1,0 +1,168 @@
+"""Signatures, NSEC records and proofs (8.9, 8.11)."""
+
+import random
+import time
+from dataclasses import replace
+
+import dns.dnssec
+import dns.flags
+import dns.message
+import dns.zone
+import pytest
+from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw_dns.dnssec import gaps
+from smartgw_dns.dnssec.name_order import NameOrder
+from smartgw_dns.dnssec.proofs import prove
+from smartgw_dns.respond import Responder
+from smartgw_dns.zones import master
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.edits import EditRefused
+from smartgw_dns.zones.names import key_of_rank, name_of, rank
+from smartgw_dns.zones.zone import DNAME, Zone
+from tests.support.cases.dns import records, response
+from tests.support.dns.oracle import generate
+from tests.support.dns.signed_zones import KEYS, SIGNING, signed
+from tests.support.dns.validators import zone_faults
+from tests.support.dns.zones import ORIGIN, wire, zone
+
+_LABELS = st.lists(st.sampled_from(b"\0\1\2\3a\xff"), min_size=1, max_size=3).map(bytes)
+_NAMES = st.lists(_LABELS.map(lambda label: bytes([len(label)]) + label), max_size=3).map(
+    lambda labels: b"".join(labels) + b"\0"
+)
+
+
+def responder_of(*zones: Zone) -> Responder:
+    made = Responder(bytes(32), 0, time.time)
+    made.catalog = Catalog.of(zones)
+    return made
+
+
+@given(st.lists(_NAMES))
+def test_ranks_are_in_canonical_order(keys: list[bytes]) -> None:
+    """8.9: names sort as RFC 4034 6.1 says, whatever octets they have."""
+    assert [*map(key_of_rank, sorted(map(rank, keys)))] == sorted(keys, key=name_of)
+
+
+def test_the_order_follows_changes() -> None:
+    """8.9: the order stays right while its runs split and vanish, and former versions stay."""
+    keys = [wire(f"n{number}.z.") for number in range(1_500)]
+    random.Random(1).shuffle(keys)
+    full = NameOrder.of([ORIGIN]).changed(dict.fromkeys(keys, True))
+    few = full.changed(dict.fromkeys(keys[2:], False))
+    assert [*full.after(rank(ORIGIN))] == sorted(keys, key=rank)
+    assert [*few.after(rank(ORIGIN))] == sorted(keys[:2], key=rank)
+    assert all(full.floor(rank(b"\1x" + key)) == rank(key) for key in keys)
+
+
+def test_signatures_are_those_of_dnspython() -> None:
+    """8.9: a signature follows from records, key and week alone (RFC 6979)."""
+    made = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
+    read = dns.zone.from_text("".join(master.write(made)), relativize=False)
+    private = PrivateECDSAP256SHA256.from_pem(KEYS[0].sealed.encode())
+    dnskey = read.find_rrset("z.", "DNSKEY")[0]
+    found = [*read.iterate_rdatasets()]
+    for name, rdataset in (one for one in found if not one[1].covers):
+        theirs = dns.dnssec.sign(
+            (name, rdataset), private, name_of(ORIGIN), dnskey, *made.signer.validity
+        )
+        assert [*read.find_rdataset(name, "RRSIG", rdataset.rdtype)] == [theirs]
+    assert len(found) == 20
+
+
+@pytest.mark.parametrize("number", range(6))
+def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
+    """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
+    drawn = generate(1, number)
+    made = signed(master.read(drawn.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2]))
+    assert zone_faults(drawn.origin, "".join(master.write(made))) == ""
+    caching = responder_of(made)
+    for name in {name for name, _ in drawn.questions[:12]}:
+        for label, rdtype, dnssec in (
+            *((label, "A", True) for label in ("0.", "z.", "b.", "1.", "")),
+            *(("", "CAA", True), ("", "NSEC", True), ("y.", "A", False)),
+        ):
+            packet = dns.message.make_query(label + name, rdtype, want_dnssec=dnssec).to_wire()
+            assert caching.udp(packet, "::1") == responder_of(made).udp(packet, "::1")
+
+
+GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g\ng A 192.0.2.1\n"
+
+
+@pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
+def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
+    """8.9: an answer from shared parts has the records that its own name needs, or else TC."""
+    responder = responder_of(signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS)))
+    for label in ("!!", "aa", "cc", "CD", "ee", "gg", "gh", "ab", "zz"):
+        query = dns.message.make_query(f"{label}.z.", "A", want_dnssec=True)
+        packet = responder.udp(query.to_wire(), "::1") or b""
+        assert packet == responder.tcp(query.to_wire(), "::1")
+        wanted = response(prove(responder.catalog.lookup_wire(wire(f"{label}.z."), 1))).authority
+        found = dns.message.from_wire(packet, one_rr_per_rrset=True).authority
+        assert (records(found), len(found)) == (wanted, len(wanted))
+        query.use_edns(0, dns.flags.DO, max(512, len(packet) - 1))
+        for _ in range(2):
+            assert len(responder.udp(query.to_wire(), "::1") or b"") <= query.payload
+
+
+def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
+    """8.3, 8.9: as Knot, BIND, NSD and PowerDNS answer, and with the wildcard's proof."""
+    catalog = Catalog.of([signed(zone("*.a DNAME a\n"))])
+    found = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
+    assert {owner for owner, _, kind, _ in found.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
+    assert [owner for owner, _, kind, _ in found.authority if kind == "NSEC"] == ["*.a.z."]
+
+
+def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8.9: it serves all types and lengths of names, until its zone changes or memory is short."""
+    first = signed(zone(GAPS))
+    responder = responder_of(first)
+
+    def made(rdtype: str, length: int) -> int:
+        before = responder.odd
+        for letter in "aceiacei":
+            query = dns.message.make_query(f"{letter * length}.z.", rdtype, want_dnssec=True)
+            responder.udp(query.to_wire(), "::1")
+        return responder.odd - before - 1  # one is the rest of the answer
+
+    assert (made("A", 2), made("MX", 3)) == (4, 0)
+    responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
+    assert made("A", 2) == 0
+    responder.catalog = responder.catalog.changed([signed(zone(GAPS), first)])
+    monkeypatch.setattr(gaps, "_MOST_BYTES", 300)
+    assert made("A", 2) == 8
+
+
+def test_signatures_come_on_request_and_never_in_part() -> None:
+    """8.9: only a query with DO gets proofs, and TC is set if they do not fit."""
+    responder = responder_of(signed(zone("m A 192.0.2.1\n"), None, replace(SIGNING, keys=KEYS)))
+
+    def answer(payload: int, *, dnssec: bool) -> tuple[int, bool]:
+        query = dns.message.make_query("x.z.", "A", want_dnssec=dnssec, payload=payload)
+        found = dns.message.from_wire(responder.udp(query.to_wire(), "::1") or b"")
+        return len(found.authority), bool(found.flags & dns.flags.TC)
+
+    assert answer(1_232, dnssec=True) == (6, False)
+    assert answer(512, dnssec=True) == (0, True)
+    assert answer(512, dnssec=False) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("line", "rule"),
+    [
+        ("a NSEC z. A", "dnssec_records"),
+        ("@ DNSKEY 257 3 13 AAAA", "dnssec_records"),
+        (f"a DS 1 13 2 {'ab' * 32}", "ds_without_ns"),
+        ("a NSAP-PTR A.z.", "obsolete_type"),
+        ("* NS ns.elsewhere.", "wildcard_ns"),
+        ("a 2592001 TXT x", "outlives_signatures"),
+    ],
+)
+def test_what_would_not_validate_is_not_signed(line: str, rule: str) -> None:
+    """8.11: neither as a first version nor as a later one."""
+    for before in (None, signed(zone(""))):
+        with pytest.raises(EditRefused) as refused:
+            signed(zone(f"{line}\n"), before)
+        assert refused.value.why.value == rule

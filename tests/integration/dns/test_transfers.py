@@ -1,0 +1,267 @@
+"""Transfers and NOTIFY, with dnspython as the secondary (8.7, 8.8)."""
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import replace
+from typing import Any
+
+import dns.asyncquery
+import dns.message
+import dns.opcode
+import dns.rcode
+import dns.rrset
+import dns.tsig
+import dns.zone
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw_dns import server as wire_server
+from smartgw_dns.dnssec.signing import WEEK
+from smartgw_dns.respond import Responder, Transfer
+from smartgw_dns.server import Server, bind
+from smartgw_dns.transfers import contents, notifier
+from smartgw_dns.transfers.primary import AT_ONCE, Primary
+from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.transfers.tsig import TsigExchange
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.edits import Change, EditRefused, edit
+from smartgw_dns.zones.records import read_rrset
+from smartgw_dns.zones.zone import Zone
+from smartgw_hosts.tasks import end
+from tests.support.dns.signed_zones import SIGNING, signed
+from tests.support.dns.zones import ORIGIN, changed, changes, wire, zone
+from tests.support.state_stores import until
+
+OURS = Secondary("ours", bytes(32), zones=frozenset({ORIGIN}))
+OTHER = Secondary("other", b"x" * 32, zones=frozenset({wire("*.z.")}), catalog=wire("cat."))
+LARGE = zone(f"$GENERATE 1-400 n$ TXT {'x' * 200}\n")
+
+
+class Rig:
+    """A primary of the zone `z.`, whose clock is `ahead` by so many seconds."""
+
+    def __init__(self, first: Zone) -> None:
+        self.ahead = 0
+        self.responder = Responder(bytes(32), 0, lambda: next(self._ticks))
+        # Each packet falls into a new slice of time, however slow the machine is.
+        self._ticks = itertools.count()
+        self.primary = Primary(self.responder, (OURS, OTHER), lambda: time.time() + self.ahead)
+        self.responder.signed = self.primary
+        self.put(first)
+
+    def put(self, version: Zone) -> None:
+        self.zone = version
+        self.responder.catalog = self.responder.catalog.changed([version])
+        self.primary.follow(ORIGIN)
+
+    def write(self) -> None:
+        self.put(edit(self.zone, [read_rrset("n99.z.", "TXT", 60, [str(self.zone.serial)])]))
+
+    def begin(self, query: dns.message.Message) -> Transfer:
+        begun: list[Transfer] = []
+        answer = self.responder.tcp(query.to_wire(), "::1", begun.append)
+        return begun[0] if begun else iter([answer])
+
+    def first(self, query: dns.message.Message) -> dns.message.Message:
+        return dns.message.from_wire(next(filter(None, self.begin(query))), keyring=False)
+
+    @contextlib.asynccontextmanager
+    async def serving(self) -> AsyncIterator[int]:
+        server = Server(self.responder, [bind("127.0.0.1", 0)])
+        await server.start()
+        yield server.addresses[0][1]
+        await server.stop()
+
+
+def request(
+    key: dns.tsig.Key | None = OURS.key, serial: int | None = None, name: str = "z."
+) -> dns.message.Message:
+    query = dns.message.make_query(name, "AXFR" if serial is None else "IXFR")
+    if serial is not None:
+        query.authority = [dns.rrset.from_text(name, 0, "IN", "SOA", f". . {serial} 0 0 0 0")]
+    if key is not None:
+        query.use_tsig(key)
+    return query
+
+
+def lines(messages: Iterable[bytes | None]) -> list[str]:
+    read = (dns.message.from_wire(m, keyring=False, one_rr_per_rrset=True) for m in messages if m)
+    return [str(rrset) for message in read for rrset in message.answer]
+
+
+@pytest.mark.parametrize(
+    ("key", "ahead", "rcode", "error", "is_signed"),
+    [
+        (None, 0, "REFUSED", None, False),
+        (OTHER.key, 0, "REFUSED", 0, True),
+        (replace(OURS, name="unknown").key, 0, "NOTAUTH", dns.rcode.BADKEY, False),
+        (replace(OURS, algorithm="hmac-sha1").key, 0, "NOTAUTH", dns.rcode.BADKEY, False),
+        (replace(OURS, secret=b"wrong").key, 0, "NOTAUTH", dns.rcode.BADSIG, False),
+        (replace(OURS, secret=b"wrong").key, 900, "NOTAUTH", dns.rcode.BADSIG, False),
+        (OURS.key, 900, "NOTAUTH", dns.rcode.BADTIME, True),
+    ],
+)
+def test_strangers_learn_nothing(
+    key: dns.tsig.Key | None, ahead: int, rcode: str, error: int | None, is_signed: bool
+) -> None:
+    """8.7: no key, another's, a wrong one or an old time gets the error of RFC 8945 alone."""
+    rig = Rig(LARGE)
+    rig.ahead = ahead
+    datagram = rig.responder.udp(request(key, 0).to_wire(), "::1") or b""
+    for answer in (rig.first(request(key)), dns.message.from_wire(datagram, keyring=False)):
+        found = dns.rcode.to_text(answer.rcode()), answer.tsig_error, bool(answer.mac)
+        assert found == (rcode, error, is_signed)
+        assert answer.answer == answer.authority == answer.additional == []
+
+
+def test_a_damaged_request_raises_nothing() -> None:
+    """8.7: after any changed octet a request is refused, unless TSIG leaves that octet out."""
+    rig, packet = Rig(zone("")), request(serial=0).to_wire()
+    begun: list[Transfer] = []
+    for at, bits in itertools.product(range(len(packet)), (0x01, 0xC0)):
+        damaged = packet[:at] + bytes([packet[at] ^ bits]) + packet[at + 1 :]
+        rig.responder.tcp(damaged, "::1", begun.append)
+    assert len(begun) == 2 * (2 + 4)  # the id, and the TTL of the TSIG record
+
+
+def test_a_flood_leaves_time_for_secondaries() -> None:
+    """8.7: strangers use up the time for unusual packets, but not that of secondaries."""
+    clock = iter([0.0, 0.0, 0.11])
+    responder = Responder(bytes(32), 0, lambda: next(clock, 0.11))
+    known = replace(OURS, addresses=(("::2", 53),))
+    primary = responder.signed = Primary(responder, [known], time.time)
+    packet = request(replace(OURS, secret=b"wrong").key, 0).to_wire()
+    assert responder.udp(packet, "::1")
+    assert primary.refusals == {}
+    assert not responder.udp(packet, "::1")
+    assert responder.udp(packet, "::2")
+    assert primary.refusals == {known: "BADSIG"}
+
+
+@pytest.mark.parametrize("secret", [OURS.secret, b"wrong"])
+def test_forged_signatures_use_up_the_time_for_unusual_packets(
+    secret: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """8.7: a check takes ten times as long as to read the packet. Valid ones keep nobody out."""
+    now = [0.0]
+
+    def slowly(*args: Any) -> TsigExchange:
+        now[0] += 0.11
+        return TsigExchange(*args)
+
+    monkeypatch.setattr("smartgw_dns.transfers.primary.TsigExchange", slowly)
+    responder = Responder(bytes(32), 0, lambda: now[0])
+    responder.catalog = Catalog.of([zone("")])
+    responder.signed = Primary(responder, [OURS], time.time)
+    packet = request(replace(OURS, secret=secret).key, 0).to_wire()
+    assert responder.udp(packet, "::1")
+    assert bool(responder.udp(packet, "::1")) == (secret == OURS.secret)
+
+
+def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8.7: with 126 labels in its name, a stranger's packet took 5 ms."""
+    monkeypatch.delattr("smartgw_dns.transfers.primary.TsigExchange")
+    responder, known = Rig(zone("")).responder, replace(OURS, addresses=(("::2", 53),))
+    primary = responder.signed = Primary(responder, [known], time.time)
+    assert responder.udp(request(replace(OURS, algorithm="hmac-sha1").key).to_wire(), "::2")
+    assert primary.refusals == {known: "BADKEY"}
+
+
+def test_a_transfer_is_one_version() -> None:
+    """8.7: writes during a transfer do not reach it, nor one that shares its messages."""
+    rig = Rig(LARGE)
+    wanted = lines(rig.begin(request()))
+    first, second = rig.begin(request()), rig.begin(request())
+    head = next(filter(None, first))
+    rig.write()
+    assert lines(second) == lines([head, *first]) == wanted != lines(rig.begin(request()))
+
+
+def test_ten_versions_come_as_differences() -> None:
+    """8.7: an older serial gets the whole zone, and a current one the SOA alone."""
+    rig = Rig(LARGE)
+    for _ in range(11):
+        rig.write()
+    sizes = [len(lines(rig.begin(request(serial=serial)))) for serial in (1, 2, 11, 12, 13)]
+    assert sizes == [403, 6, 6, 1, 1]
+
+
+@given(st.lists(changes(), max_size=16), st.integers(0, 10))
+def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: int) -> None:
+    """8.7, 8.9: a secondary that applies an IXFR has what a gateway signs after a restart."""
+    plain = zone("a.b A 192.0.2.1\n")
+    versions = [signed(plain)]
+    for step in steps:
+        with contextlib.suppress(EditRefused):
+            versions.append(signed(changed(plain, step), versions[-1]))
+            plain = changed(plain, step)
+    old, new = versions[min(cut, len(versions) - 1)], versions[-1]
+    soa, *rest, _ = itertools.chain(*contents.incremental(old, new))
+    at = rest.index(soa, 1)
+    deleted, added, had, wanted = (
+        {record.lower() for record in itertools.chain(*some)}
+        for some in ([rest[:at]], [rest[at:]], contents.whole(old), contents.whole(signed(plain)))
+    )
+    assert deleted <= had
+    assert had - deleted | added == wanted
+
+
+def test_no_refresh_outlives_the_signatures() -> None:
+    """8.9: without renewals, secondaries get nothing from when EXPIRE would last too long."""
+    stale = replace(SIGNING, renewed=SIGNING.renewed - 3 * WEEK)
+    assert Rig(signed(zone(""), None, stale)).first(request(serial=1)).rcode() == dns.rcode.SERVFAIL
+
+
+def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
+    """8.8: and no other key may read it."""
+    rig = Rig(zone(""))
+    assert rig.primary.list_zones({ORIGIN: True, wire("a.z."): True}, 7) == [OTHER]
+    assert rig.primary.list_zones({wire("a.z."): True}, 8) == []
+    listed = lines(rig.begin(request(OTHER.key, name="cat.")))
+    assert [line.split()[-1] for line in listed if " PTR " in line] == ["a.z."]
+    assert rig.first(request(name="cat.")).rcode() == dns.rcode.REFUSED
+
+
+async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8.7: in their number for each key, and in time."""
+    rig, copy = Rig(LARGE), dns.zone.Zone("z.")
+    running = [rig.begin(request()) for _ in range(AT_ONCE)]
+    assert rig.first(request()).rcode() == dns.rcode.SERVFAIL
+    running.pop()
+    async with rig.serving() as port:
+        for _ in range(2):
+            await dns.asyncquery.inbound_xfr("127.0.0.1", copy, request(), port)
+        assert len(copy.nodes) == 401
+        monkeypatch.setattr(wire_server, "TRANSFER_SECONDS", -1)
+        with pytest.raises((EOFError, ConnectionError)):
+            await dns.asyncquery.inbound_xfr("127.0.0.1", copy, request(), port)
+
+
+async def test_notify_goes_on_until_the_server_has_the_zone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """8.8: with growing pauses; a gateway that stands by sends none to a current server."""
+    for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("LONGEST_PAUSE", 0.06)):
+        monkeypatch.setattr(notifier, name, seconds)
+    monkeypatch.setattr(notifier, "_ANSWER_SECONDS", 50)
+    ours, theirs = Rig(zone("")), Rig(zone(""))
+    async with theirs.serving() as port:
+        telling = notifier.Notifier(
+            OURS, ("127.0.0.1", port), None, lambda _: ours.zone, asyncio.Lock()
+        )
+        task = asyncio.create_task(telling.run())
+        telling.changed(ORIGIN, first=False)
+        await until(lambda: not telling.behind)
+        assert telling.sent == 0
+        ours.write()
+        telling.changed(ORIGIN, first=True)
+        await until(lambda: telling.sent > 4)
+        assert (telling.copies[ORIGIN].serial, telling.copies[ORIGIN].pause) == (1, 0.06)
+        assert telling.lag > 0.1
+        theirs.write()
+        await until(lambda: not telling.behind)
+        await end(task)

@@ -1,0 +1,88 @@
+"""The common mistakes with a domain's records: the first look names each, and doing what its hint
+says makes the next one pass (prober.py, hints.py).
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from smartgw.domain_checks import prober
+from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofVerdict
+from smartgw_dns.authority import Authority
+from smartgw_dns.dns_answer import DnsAnswer
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.domains.mistakes import MISTAKES, Tenant
+
+
+@pytest.fixture
+async def resolver() -> AsyncIterator[Resolver]:
+    """Somebody else's DNS, which knows no name."""
+    made = Resolver(missing)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+async def test_the_hint_mends_the_mistake(name: str, resolver: Resolver) -> None:
+    """7.7: the first look names what is wrong, and what it says to do is enough."""
+    make, reason = MISTAKES[name]
+    tenant = Tenant("shop.example.com", resolver.address)
+    tenant.records = make(tenant)
+    seen = await tenant.look()
+    assert (seen.finding.verdict, seen.finding.reason) == (ProofVerdict.GONE, reason)
+    tenant.obey(seen)
+    assert (await tenant.look()).finding == PROVEN
+
+
+async def test_the_resolver_is_not_asked_too_early(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """7.6: for a day it would remember that nothing is there, whatever the tenant sets."""
+    asked = list[str]()
+    resolve = Authority.resolve
+
+    async def asking(self: Authority, name: str, rdtype: str, **options: Any) -> DnsAnswer:
+        asked.append(f"{name} {rdtype}")
+        return await resolve(self, name, rdtype, **options)
+
+    monkeypatch.setattr(Authority, "resolve", asking)
+    tenant = Tenant("shop.example.com", resolver.address)
+    assert (await tenant.look()).finding.reason is ProofFault.NOTHING_THERE
+    assert asked == []
+    tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
+    assert (await tenant.look()).finding == PROVEN
+    assert asked == ["shop.example.com CNAME"]
+
+
+@pytest.mark.parametrize("domain", ["example.com", "*.example.com", "*.shop.example.com"])
+async def test_a_name_that_can_have_no_alias(domain: str, resolver: Resolver) -> None:
+    """7.2: the zone itself and wildcards are proven by other records, which are what is shown."""
+    tenant = Tenant(domain, resolver.address)
+    assert DomainProof.CNAME not in [one.proof for one in tenant.all_expected]
+    seen = await tenant.look()
+    assert seen.finding.reason is ProofFault.NOTHING_THERE
+    tenant.obey(seen)
+    assert (await tenant.look()).finding == PROVEN
+
+
+async def test_a_long_name_has_the_records_that_fit(resolver: Resolver) -> None:
+    """7.2: no name of a record has more than 253 characters."""
+    labels = ".".join(["a" * 49] * 4 + ["b" * 41])
+    tenant = Tenant(f"{labels}.example.com", resolver.address)
+    assert [one.proof for one in tenant.all_expected] == [DomainProof.CNAME, DomainProof.FILE]
+    assert (await tenant.look()).finding.verdict is not ProofVerdict.PROVEN
+    tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
+    assert (await tenant.look()).finding == PROVEN
+
+
+async def test_a_look_ends_whatever_the_dns_does(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """7.6: a look that takes too long is as unclear as a DNS that is silent."""
+    tenant = Tenant("shop.example.com", resolver.address)
+    monkeypatch.setattr(prober, "LONGEST", 0.1)
+    monkeypatch.setattr(Authority, "ask", lambda *_: asyncio.Event().wait())
+    finding = (await tenant.look()).finding
+    assert (finding.verdict, finding.reason) == (ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)

@@ -1,0 +1,221 @@
+"""Whether and when certificates are ordered: limits, and CAA as the DNS has it (contract 9.2)."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import cast
+
+import dns.message
+import dns.rdatatype
+import dns.rrset
+import pytest
+
+from smartgw.certificates import dns_proofs
+from smartgw.certificates.dns_proofs import DnsProofs
+from smartgw.certificates.held_order import NotOrdered
+from smartgw.certificates.own_look import OwnLook
+from smartgw.certificates.records import CertificateRecord
+from smartgw.certificates.usage import RecentOrders
+from smartgw.nameserver import Nameserver
+from smartgw_certs.admission import Used
+from smartgw_certs.caa import CaaQuestion, CaaVerdict
+from smartgw_certs.refusals import Consequence, Then
+from smartgw_certs.schedule import DAY, HOUR
+from smartgw_dns.authority import Authority
+from smartgw_dns.update import UpdatedZone
+from smartgw_dns.zones.catalog import Catalog
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.dns.servers import KEY_NAME, SECRET, UpdatedKnot
+
+NOW = 1_800_000_000
+ACCOUNT = "https://authority.example/acct/17"
+
+
+@pytest.mark.parametrize("left", [HOUR, DAY, 30 * DAY])
+def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
+    """9.2: authorities shut out who fails more often, also while a certificate ends."""
+    record = CertificateRecord(("a.test",), "chain", id="x", not_after=NOW + left)
+    now, failed = NOW, []
+    while now < NOW + left:
+        now = record.next_at(now)
+        failed.append(now)
+        record = record.failed("unauthorized", Consequence(Then.LATER), now)
+        if len(failed) % 7 == 0:  # somebody has it renewed by hand
+            record = CertificateRecord(record.names, lately=record.lately, wanted=True)
+    assert len(failed) > 3
+    assert all(later - first >= HOUR for first, later in zip(failed, failed[4:], strict=False))
+
+
+@pytest.mark.parametrize("names", [40, 1_000])
+@pytest.mark.parametrize(("life", "away"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
+def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, names: int) -> None:
+    """9.3: with an authority that is away for days, limits, refuses, is slow, and wants renewals at
+    once.
+    """
+
+    def answer(day: float) -> Consequence | None:
+        if day % 100 < away:
+            return Consequence(Then.ALL_WAIT)
+        if 20 <= day % 100 < 21.5:
+            return Consequence(Then.LATER, 34 * HOUR)
+        return Consequence(Then.LATER) if 40 <= day % 100 < 41 else None
+
+    orders = 0
+    for number in range(names):
+        record, now, resting = CertificateRecord(("a.test",)), NOW + 15 * DAY, 60
+        while now < NOW + 365 * DAY:
+            now = record.next_at(now)
+            follows = answer((now - NOW) / DAY)
+            now += 600 if 50 <= (now - NOW) / DAY % 100 < 60 else 0
+            orders += 1
+            if follows is not None and not follows.failed:
+                now, resting = now + resting, min(3_600, 2 * resting)
+                continue
+            assert not record.chain or now < record.not_after
+            if follows is not None:
+                record = record.failed("unauthorized", follows, now)
+                continue
+            resting = 60
+            in_the_past = (now - HOUR, now - 1_800) if 60 * DAY < now - NOW < 63 * DAY else (0, 0)
+            record = CertificateRecord(
+                *(record.names, "chain", "", f"{number}.{now}", now - HOUR, now + life),
+                window=in_the_past,
+                lately=record.lately,
+                issues=(*(at for at in record.issues if at > now - 7 * DAY), now)[-5:],
+            )
+    assert orders / names < 1_000
+
+
+def test_limits_count_what_the_registered_domain_had() -> None:
+    """9.2: an authority counts certificates of a domain together, and of a name by itself."""
+    recent = RecentOrders()
+    for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
+        recent.note(CertificateRecord((name,), issues=(NOW - 6 * DAY, NOW - HOUR)), NOW)
+    recent.note(CertificateRecord(("old.example.co.uk",), issues=(NOW - 8 * DAY,)), NOW)
+    assert recent.used("a.example.co.uk", NOW) == Used(3, 4, 2)
+
+
+def _caa(query: dns.message.Message) -> dns.message.Message:
+    """Answer as the DNS of example.com, whose apps stand below an alias."""
+    answer = dns.message.make_response(query, recursion_available=True)
+    records = {
+        "example.com.": ("CAA", '0 issue "authority.example; accounturi=' + ACCOUNT + '"'),
+        "shop.example.com.": ("CNAME", "shops.example.net."),
+        "other.example.com.": ("CAA", '0 issue ";"'),
+    }
+    asked = query.question[0].name
+    if (found := records.get(asked.to_text())) is not None:
+        answer.answer.append(dns.rrset.from_text(asked, 60, "IN", *found))
+    return answer
+
+
+@pytest.fixture
+def resolver() -> Iterator[Resolver]:
+    made = Resolver(_caa)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize(
+    ("name", "account", "verdict"),
+    [
+        ("shop.example.com", ACCOUNT, CaaVerdict.ALLOWED),
+        ("shop.example.com", f"{ACCOUNT}0", CaaVerdict.FORBIDDEN),
+        ("other.example.com", ACCOUNT, CaaVerdict.FORBIDDEN),
+        ("example.net", f"{ACCOUNT}0", CaaVerdict.ALLOWED),
+    ],
+)
+async def test_caa_is_read_as_the_authority_does(
+    resolver: Resolver, name: str, account: str, verdict: CaaVerdict
+) -> None:
+    """9.2: from the name upwards, past an alias without records. The account may be named, and if
+    it is another's the order would fail: denoland/deploy_feedback 670.
+    """
+    authority = Authority(Catalog, [resolver.address], lambda _: None)
+    looks = OwnLook(authority, lambda _: None, lambda: 80)
+    question = CaaQuestion(("authority.example",), account, "http-01")
+    assert await looks.caa(name, question) is verdict
+
+
+def _leading_here(query: dns.message.Message) -> dns.message.Message:
+    """Answer as a resolver that knows one name server, on loopback."""
+    answer = dns.message.make_response(query, recursion_available=True)
+    asked = query.question[0]
+    found = {"NS": "ns.example.com.", "A": "127.0.0.1"}
+    kind = dns.rdatatype.to_text(asked.rdtype)
+    if kind in found:
+        answer.answer.append(dns.rrset.from_text(asked.name, 60, "IN", kind, found[kind]))
+    return answer
+
+
+async def test_a_zone_at_another_server_is_updated() -> None:
+    """9.1: by RFC 2136; the authority is told when all name servers show all values."""
+    zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
+    resolver = Resolver(_leading_here)
+    async with UpdatedKnot({"example.com.": zone}) as primary:
+        authority = Authority(Catalog, [resolver.address], lambda _: None, port=primary.port)
+        ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
+        updated = UpdatedZone("example.com", ("127.0.0.1", primary.port), KEY_NAME, SECRET)
+        proofs = DnsProofs(lambda: ours, authority, lambda: [updated])
+        place = await proofs.place("shop.example.com")
+        assert place == "_acme-challenge.shop.example.com"
+        await proofs.put(place, ["one", "two"])
+        await proofs.shown(place, ["one", "two"])
+        told = await authority.ask(place, "TXT", "example.com")
+        assert [sorted(said.texts) for said in told.servers.values()] == [[b"one", b"two"]]
+        await proofs.put(place, ())
+        told = await authority.ask(place, "TXT", "example.com")
+        assert [said.texts for said in told.servers.values()] == [()]
+        updated = replace(updated, secret=SECRET[::-1])
+        with pytest.raises(NotOrdered, match=r"^dns_update: "):
+            await proofs.put(place, ["one"])
+    resolver.close()
+
+
+async def test_an_authority_is_told_when_the_last_name_server_has_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """9.1: else it may ask the one that lags behind, and the order fails (acme-dns-certbot 26)."""
+    monkeypatch.setattr(dns_proofs, "SPREAD", 0.0)
+    monkeypatch.setattr(dns_proofs, "_LOOKS", 3)
+    servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}
+
+    def delegate(query: dns.message.Message) -> dns.message.Message:
+        answer = dns.message.make_response(query, recursion_available=True)
+        name, kind = query.question[0].name, dns.rdatatype.to_text(query.question[0].rdtype)
+        found = {"NS": [*servers], "A": [servers.get(name.to_text(), "")]}.get(kind)
+        if found:
+            answer.answer.append(dns.rrset.from_text(name, 60, "IN", kind, *found))
+        return answer
+
+    def tell(query: dns.message.Message) -> dns.message.Message:
+        answer = dns.message.make_response(query)
+        answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "TXT", "one"))
+        return answer
+
+    late = [missing, missing, tell, missing, missing, missing]
+    resolver, first = Resolver(delegate), Resolver(tell)
+    port = first.address[1]
+    second = Resolver(lambda query: late.pop(0)(query), (servers["ns2.example.com."], port))
+    authority = Authority(Catalog, [resolver.address], lambda _: None, port=port)
+    ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
+    zone = UpdatedZone("example.com", first.address, KEY_NAME, SECRET)
+    proofs = DnsProofs(lambda: ours, authority, lambda: [zone])
+    await proofs.shown("_acme-challenge.example.com", ["one"])
+    assert len(late) == 3
+    with pytest.raises(NotOrdered, match=r"^not_everywhere: ns2\.example\.com$"):
+        await proofs.shown("_acme-challenge.example.com", ["one"])
+    for server in (resolver, first, second):
+        server.close()
+
+
+def test_who_orders_nothing_does_not_pay_for_it() -> None:
+    """9.9: the ACME client is there only in gateways that order; workers read no certificates."""
+    code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
+    for module, heavy in (
+        ("smartgw.app", {"acme", "josepy"}),
+        ("smartgw.processes.worker", {"acme", "josepy", "cryptography.x509"}),
+    ):
+        subprocess.run([sys.executable, "-c", code.format(module, heavy)], check=True)

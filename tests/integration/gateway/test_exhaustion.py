@@ -1,0 +1,57 @@
+"""No port or descriptor of our own is free: what is said of it, and who is not to blame."""
+
+from __future__ import annotations
+
+import errno
+import subprocess
+import sys
+
+import pytest
+
+from smartgw.exhaustion import exhausted, faults
+from smartgw.telemetry.counters import Counters
+from tests.e2e.drills import ports
+from tests.support.reported_errors import told as faults_told
+
+
+def test_nobody_is_blamed_for_ports_that_are_used_up() -> None:
+    """3.7, 5.2, 6.6: hosts stay healthy, no peer is set aside, kept connections serve who asks, and
+    the rest gets a clear answer until there are ports again.
+    """
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.e2e.drills.ports"],
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
+    if done.returncode == ports.SKIPPED:
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (errno.EADDRNOTAVAIL, "ip_local_port_range"),
+        (errno.EMFILE, "ulimit -n"),
+        (errno.ENFILE, "fs.file-max"),
+        (errno.ENOBUFS, "memory"),
+    ],
+)
+def test_what_is_lacking_is_named(error: int, text: str) -> None:
+    """11.3: the log says what ran out, and where to change it."""
+    assert text in exhausted(OSError(error, "x"), "127.0.0.1")
+
+
+@pytest.mark.parametrize("error", [errno.ECONNREFUSED, errno.ETIMEDOUT, errno.EHOSTUNREACH, None])
+def test_what_others_did_is_theirs(error: int | None) -> None:
+    """3.7: a host that refuses a connection is suspect."""
+    assert exhausted(OSError(error, "x"), "127.0.0.1") == ""
+
+
+def test_readyz_says_so_while_it_lasts() -> None:
+    """11.3: what works less well is said, and no longer than it does."""
+    counters = Counters()
+    assert list(faults(counters)) == []
+    counters.sockets_exhausted = 2
+    assert "no free local port" in faults_told(faults(counters))[0]

@@ -1,0 +1,99 @@
+"""17.31: when a host says that no gateway has challenged it, and what it says."""
+
+import asyncio
+import logging
+
+import pytest
+
+from smartgw_hosts import agent as agent_module
+from smartgw_hosts import challenge_watch
+from smartgw_hosts.challenge_watch import AGAIN_SECONDS, ChallengeWatch
+from smartgw_hosts.protocol import enrolment
+from tests.support.hosts.agents import make
+from tests.support.hosts.bus_messages import identity_of
+from tests.support.servers import Nats, free_port
+
+
+def warnings(
+    until: float, *, bus: tuple[float, ...] = (0.0,), challenges: tuple[float, ...] = ()
+) -> list[tuple[int, int]]:
+    """When a host warns that looks each second, and the silence that it tells. `bus`: when it comes
+    and goes, in turns."""
+    watch, told, now = ChallengeWatch(0.0), [], 0.0
+    while now < until:
+        now += 1.0
+        before = [at for at in challenges if at <= now]
+        if before:
+            watch.challenged(before[-1])
+        connected = sum(at <= now for at in bus) % 2 == 1
+        silent = watch.silence(now, connected=connected)
+        if silent is not None:
+            told.append((round(now), round(silent)))
+    return told
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        ({"until": 9}, []),
+        ({"until": 600}, [(11, 10)]),
+        ({"until": 1300}, [(11, 10), (611, 610), (1211, 1210)]),
+        # An enrolled host, challenged each minute.
+        ({"until": 3600, "challenges": tuple(range(1, 3600, 60))}, []),
+        # One that is forgotten after a while.
+        ({"until": 400, "challenges": (1, 61)}, [(241, 180)]),
+        # Without a bus; and after it has come the silence is another one.
+        ({"until": 100, "bus": ()}, [(10, 10)]),
+        ({"until": 100, "bus": (30,)}, [(10, 10), (40, 10)]),
+        # A bus that comes and goes is no reason to say it each time.
+        ({"until": 500, "bus": tuple(range(0, 500, 12))}, [(11, 10), (12, 11)]),
+    ],
+)
+def test_it_is_said_once_and_then_rarely(
+    arguments: dict[str, object], told: list[tuple[int, int]]
+) -> None:
+    """17.31: after 10 s, then every 10 minutes; a host that is challenged says nothing."""
+    assert warnings(**arguments) == told  # type: ignore[arg-type]
+
+
+def test_the_end_of_a_warning_is_told_once() -> None:
+    """17.31: whoever read the warning reads that it is over."""
+    watch = ChallengeWatch(0.0)
+    assert not watch.challenged(1.0)
+    assert watch.silence(200.0, connected=True) is not None
+    assert not watch.challenged(1.0)
+    assert watch.challenged(201.0)
+    assert not watch.challenged(201.0)
+    assert not watch.challenged(261.0)
+    assert watch.silence(201.0 + AGAIN_SECONDS, connected=True) is not None
+
+
+async def test_a_host_that_nobody_asks_says_why(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """17.31: not enrolled, with the very entry to add; another cluster; another bus."""
+    monkeypatch.setattr(challenge_watch, "FIRST_SECONDS", 0.3)
+    monkeypatch.setattr(agent_module, "WATCH_INTERVAL", 0.05)
+    caplog.set_level(logging.INFO)
+
+    async def warning(count: int) -> str:
+        async with asyncio.timeout(20):
+            while True:
+                found = [r for r in caplog.records if "no gateway has challenged" in r.message]
+                if len(found) == count:
+                    return found[-1].message
+                await asyncio.sleep(0.01)
+
+    async with Nats() as nats:
+        async with make(nats.url.replace("nats://", "nats://user:hush@")):
+            text = await warning(1)
+            await asyncio.sleep(0.3)
+            assert await warning(1) == text
+        assert "cluster c1" in text
+        assert f"another bus than {nats.url.removeprefix('nats://')}:" in text
+        assert "hush" not in text
+        [entry] = enrolment.parse(text[text.index("[[host]]") :])
+        assert (entry.host_id, entry.cluster, entry.apps) == ("h1", "c1", ("shop", "blog"))
+        assert entry.key == identity_of("h1").public_key
+    async with make(f"nats://127.0.0.1:{free_port()}"):
+        assert "it is not connected to the bus (127.0.0.1:" in await warning(2)

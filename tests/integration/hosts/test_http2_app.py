@@ -1,0 +1,35 @@
+"""Connections to an app that speaks HTTP/2 (smartgw_hosts/tunnel/http2_app)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.tunnel import http2_app
+from tests.support.servers import PATIENCE
+from tests.support.tcp_servers import listening
+
+
+async def test_an_app_that_stands_still_holds_no_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """3.7: each attempt to reach it ends its connection."""
+    monkeypatch.setattr(http2_app, "CONNECT_TIMEOUT", 0.01)
+    ended = asyncio.Event()
+
+    async def stand(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(ConnectionResetError):
+            await reader.read()
+        ended.set()
+        writer.close()
+
+    async with listening(stand) as port, asyncio.timeout(PATIENCE):
+        pool = AppPool("127.0.0.1", port, http2=True)
+        apps = http2_app.Http2Apps(pool, FlushQueue(asyncio.get_running_loop()))
+        with pytest.raises(TimeoutError):
+            await apps.connect()
+        await ended.wait()

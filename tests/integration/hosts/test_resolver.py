@@ -1,0 +1,197 @@
+"""resolver.py: nobody waits for another's names, and what was known serves while the DNS is away.
+
+Lookups ask a real DNS server on loopback that answers, or not, by the name.
+"""
+
+import asyncio
+import socket
+import threading
+from collections.abc import Iterator
+
+import dns.message
+import dns.rrset
+import pytest
+
+from smartgw_hosts import resolver
+from smartgw_hosts.resolver import CachingResolver, system_lookup
+from tests.support.dns.resolvers import Resolver, missing, stub
+
+
+class Zone:
+    """`addresses` of names; those that begin with `lost` get no answer, nor does anybody while
+    `away` is set.
+    """
+
+    def __init__(self) -> None:
+        self.addresses = {"app.test.": ["127.0.0.1"], "other.test.": ["127.0.0.2"]}
+        self.away = threading.Event()
+        self.server = Resolver(self._answer)
+        self.ending = threading.Event()
+        self.lookup = stub(self.server, self.ending)
+
+    def _answer(self, query: dns.message.Message) -> dns.message.Message | None:
+        name = query.question[0].name
+        if self.away.is_set() or str(name).startswith("lost"):
+            return None
+        found = self.addresses.get(str(name))
+        if found is None:
+            return missing(query)
+        answer = dns.message.make_response(query)
+        answer.answer.append(dns.rrset.from_text(name, 5, "IN", "A", *found))
+        return answer
+
+
+@pytest.fixture
+def zone() -> Iterator[Zone]:
+    served = Zone()
+    yield served
+    served.ending.set()
+    served.server.close()
+
+
+async def _resolved(names: CachingResolver, name: str, owner: str = "") -> tuple[str, ...]:
+    async with asyncio.timeout(20):
+        return await names.resolve(name, owner)
+
+
+async def _until(names: CachingResolver, *addresses: str) -> None:
+    """Wait until these are the addresses of `app.test`."""
+    async with asyncio.timeout(20):
+        while await names.resolve("app.test", proven=True) != addresses:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+def _expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have every answer be old from now on."""
+    monkeypatch.setattr(resolver, "FRESH_SECONDS", 0.0)
+
+
+async def test_known_addresses_serve_while_the_dns_is_away(
+    zone: Zone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """2.5: a DNS outage ends nothing that works; what is new is followed when it is over."""
+    names = CachingResolver(lookup=zone.lookup)
+    _expire(monkeypatch)
+    assert await _resolved(names, "app.test") == ("127.0.0.1",)
+    zone.away.set()
+    for _ in range(100):
+        assert await _resolved(names, "app.test") == ("127.0.0.1",)
+    zone.addresses["app.test."] = ["127.0.0.9"]
+    zone.away.clear()
+    await _until(names, "127.0.0.9")
+    del zone.addresses["app.test."]  # "no such name" ends nothing either
+    assert await _resolved(names, "app.test") == ("127.0.0.9",)
+
+
+async def test_ever_new_names_of_one_host_hold_up_nobody(zone: Zone) -> None:
+    """2.5: a host has two lookups at a time, whatever it announces."""
+    names = CachingResolver(threads=4, lookup=zone.lookup)
+    greedy = [asyncio.create_task(names.resolve(f"lost{n}.test", "greedy")) for n in range(200)]
+    assert await _resolved(names, "app.test", "modest") == ("127.0.0.1",)
+    assert await _resolved(names, "other.test", "another") == ("127.0.0.2",)
+    assert len({question for question in zone.server.asked if question.startswith("lost")}) <= 2
+    refused = [task for task in greedy if task.done()]
+    assert len(refused) == len(greedy) - resolver.NAMES_OF_OWNER
+    assert all(isinstance(task.exception(), socket.gaierror) for task in refused)
+    zone.ending.set()
+    await asyncio.gather(*greedy, return_exceptions=True)
+
+
+async def test_slow_owners_leave_half_of_the_threads_to_the_others(
+    zone: Zone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """2.5: nor do many hosts together hold up anybody by names that nobody resolves."""
+    monkeypatch.setattr(resolver, "SLOW_SECONDS", 0.05)
+    impatient, patient = stub(zone.server, zone.ending, 0.2), zone.lookup
+    names = CachingResolver(threads=8, lookup=lambda name: look_up(name))
+
+    def lost() -> list[asyncio.Task[tuple[str, ...]]]:
+        return [asyncio.create_task(names.resolve("lost.test", f"greedy{n}")) for n in range(20)]
+
+    look_up = impatient
+    await asyncio.gather(*lost(), return_exceptions=True)
+    look_up = patient
+    waiting = lost()
+    for n in range(20):
+        assert await _resolved(names, "app.test", f"modest{n}") == ("127.0.0.1",)
+    assert not any(task.done() for task in waiting)
+    zone.ending.set()
+    await asyncio.gather(*waiting, return_exceptions=True)
+
+
+async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zone: Zone) -> None:
+    """2.5: the last good address serves until a proof says otherwise, not until the DNS does."""
+    names = CachingResolver(lookup=zone.lookup)
+    assert await names.resolve("app.test") == ("127.0.0.1",)
+    names.accept("app.test", "127.0.0.1", proven=True)
+    zone.addresses["app.test."] = ["192.0.2.1"]
+    names.reject("app.test", "127.0.0.3")  # whatever fails has the name looked up again
+    await _until(names, "192.0.2.1", "127.0.0.1")
+    assert await names.resolve("app.test") == ("192.0.2.1",)  # for who asks for no proof
+    names.reject("app.test", "192.0.2.1")
+    assert await names.resolve("app.test", proven=True) == ("127.0.0.1", "192.0.2.1")
+    names.reject("app.test", "127.0.0.1")
+    assert await names.resolve("app.test", proven=True) == ("192.0.2.1",)
+
+
+async def test_what_is_remembered_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
+    """2.5: a host that announces ever-new names that resolve makes others forget nothing."""
+    monkeypatch.setattr(resolver, "OWNERS", 2)
+    names = CachingResolver(lookup=zone.lookup)
+    await names.resolve("app.test", "modest")
+    for n in range(10):
+        zone.addresses[f"n{n}.test."] = ["127.0.0.1"]
+        await names.resolve(f"n{n}.test", "greedy")
+    assert names.known("app.test", "modest") == ("127.0.0.1",)
+    known = [n for n in range(10) if names.known(f"n{n}.test", "greedy")]
+    assert known == list(range(10))[-resolver.NAMES_OF_OWNER :]
+    await names.resolve("other.test", "third")
+    assert names.known("app.test", "modest") == ()
+
+
+async def test_names_without_an_address_are_refused(zone: Zone) -> None:
+    """2.5: what cannot be resolved is an error that says so, at once."""
+    names = CachingResolver(lookup=zone.lookup)
+    for name in ("nobody.test", "nobody.test"):
+        with pytest.raises(socket.gaierror, match="not known"):
+            await _resolved(names, name)
+    with pytest.raises(socket.gaierror):
+        await _resolved(CachingResolver(), "a" * 64 + ".test")
+
+
+async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
+    """2.5: what is an address already is not looked up."""
+
+    def fails(name: str) -> tuple[str, ...]:
+        raise AssertionError(name)
+
+    names = CachingResolver(lookup=fails)
+    for address in ("192.0.2.1", "2001:db8::1"):
+        assert await names.resolve(address) == (address,)
+    assert "127.0.0.1" in system_lookup("localhost")
+    assert system_lookup("api.smart-app.localhost") == ("127.0.0.1",)
+
+
+async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
+    """2.5, 11.1: a worker that starts while the DNS is away reaches what the others reach."""
+    zone.away.set()
+    names = CachingResolver(lookup=zone.lookup)
+    names.learn("app.test", ("127.0.0.5",), "h1")
+    assert await _resolved(names, "app.test", "h1") == ("127.0.0.5",)
+    names.learn("app.test", ("127.0.0.6",), "h1")
+    assert names.known("app.test", "h1") == ("127.0.0.5",)
+
+
+async def test_a_connection_goes_to_the_first_address_that_takes_it(zone: Zone) -> None:
+    """2.5: and the next ones begin there."""
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
+    port = server.sockets[0].getsockname()[1]
+    zone.addresses["app.test."] = ["127.0.0.2", "127.0.0.3"]
+    names = CachingResolver(lookup=zone.lookup)
+    async with server:
+        transport, _ = await names.connect(asyncio.Protocol, "app.test", port)
+        assert transport.get_extra_info("peername")[0] == "127.0.0.3"
+        transport.abort()
+        assert names.known("app.test") == ("127.0.0.3", "127.0.0.2")
+    with pytest.raises(ConnectionRefusedError):
+        await names.connect(asyncio.Protocol, "app.test", port)

@@ -1,0 +1,56 @@
+"""A host with several servers of models: each call reaches that of its deployment (13.18)."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from smartgw_hosts.sidecar.deployments import ANY, read_server
+from tests.support.hosts.sidecars import sidecar
+from tests.support.upstreams import Connection, Script, Upstream
+
+
+def named(name: bytes) -> Script:
+    """Return a script that answers with a name."""
+
+    def script(connection: Connection) -> None:
+        while True:
+            connection.request()
+            connection.reply(name)
+
+    return script
+
+
+def test_a_call_reaches_the_server_of_its_deployment() -> None:
+    """13.18, 13.17: one without a server goes to the app, and no owner is asked for."""
+    with ExitStack() as stack:
+        apps = [Upstream(named(name)) for name in (b"app", b"canary", b"others")]
+        for app in apps:
+            stack.callback(app.close)
+        others = f"http://{{id}}.localhost:{apps[2].port}"
+        servers = dict(map(read_server, (f"canary=http://127.0.0.1:{apps[1].port}", others)))
+        running = stack.enter_context(
+            sidecar(apps[0].port, guarded=(("llama", "other"), ()), deployments=servers)
+        )
+        client = stack.enter_context(running.connect())
+        for deployment, served in (
+            ("canary", b"canary"),
+            ("stable", b"others"),
+            ("canary", b"canary"),
+            ("x" * 64, b"app"),
+            ("../x", b"app"),
+            (None, b"app"),
+        ):
+            field = f"x-smartgw-deployment: {deployment}\r\n" if deployment else ""
+            client.send(f"POST / HTTP/1.1\r\nHost: a\r\n{field}Content-Length: 0\r\n\r\n".encode())
+            answer = client.answer("POST")
+            assert answer.body == served
+            assert (b"x-smartgw-owner-unknown" in answer.head.lower()) == (deployment is None)
+
+
+@pytest.mark.parametrize("text", ["http://a:1", "a b=http://a:1", "a=https://a:1", "a=b", ANY])
+def test_servers_are_read_strictly(text: str) -> None:
+    """13.18: an id with its address, or an address with an id in it."""
+    with pytest.raises(ValueError, match="must"):
+        read_server(text)

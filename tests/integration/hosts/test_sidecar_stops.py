@@ -1,0 +1,75 @@
+"""A sidecar that is stopped, or cannot start."""
+
+import asyncio
+import errno
+import socket
+import threading
+
+import pytest
+
+from smartgw_hosts.sidecar.server import Sidecar
+from tests.support.hosts.challenges import responder
+from tests.support.hosts.sidecar_client import GET, front, prove
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import (
+    Connection,
+    Request,
+    each,
+)
+
+
+def test_graceful_stop() -> None:
+    """11.1: stopping ends idle connections, finishes what is in flight and accepts no more."""
+    begun, release = threading.Event(), threading.Event()
+
+    def behave(connection: Connection, request: Request) -> None:
+        begun.set()
+        assert release.wait(PATIENCE)
+        connection.reply(b"done")
+
+    with front(each(behave)) as (_, running):
+        idle, busy = running.connect(), running.connect()
+        prove(idle)
+        busy.send(GET)
+        assert begun.wait(PATIENCE)
+        stopping = threading.Thread(target=running.stop, args=(PATIENCE,))
+        stopping.start()
+        assert idle.closed()
+        with socket.socket() as late:
+            assert late.connect_ex(("127.0.0.1", running.port)) == errno.ECONNREFUSED
+        assert stopping.is_alive()
+        release.set()
+        answer = busy.answer()
+        assert (answer.body, answer.one("connection")) == (b"done", "close")
+        assert busy.closed()
+        busy.close()
+        stopping.join(PATIENCE)
+        assert not stopping.is_alive()
+        idle.close()
+
+
+def test_stop_cuts_what_does_not_end() -> None:
+    """11.1: what is still in flight when the time is over is cut."""
+    begun, release = threading.Event(), threading.Event()
+
+    def never(connection: Connection, request: Request) -> None:
+        begun.set()
+        release.wait(PATIENCE)
+
+    with front(each(never)) as (_, running), running.connect() as client:
+        try:
+            client.send(GET)
+            assert begun.wait(PATIENCE)
+            running.stop(0.7)
+            assert client.closed()
+            assert not release.is_set()
+        finally:
+            release.set()
+
+
+def test_port_is_taken() -> None:
+    """11.5: a port that cannot be listened on is an error at the start."""
+    with front() as (_, running):
+        second = Sidecar(responder(), ("127.0.0.1", running.port), ("127.0.0.1", 1))
+        with pytest.raises(OSError, match="in use"):
+            asyncio.run(second.start())

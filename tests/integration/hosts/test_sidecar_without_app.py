@@ -1,0 +1,199 @@
+"""A sidecar whose app takes no connections: what gateways are told, at once and in each answer."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable
+from queue import Queue
+
+import pytest
+
+from smartgw_hosts.protocol import challenge
+from tests.support.hosts.challenges import ask, proves
+from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import Connection, Request, Upstream, answering, each, serve
+
+GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
+NOT_SENT = "failed=upstream_refused; sent=none"
+
+
+def prove(client: Downstream) -> None:
+    asked = ask()
+    client.send(challenge.request(asked))
+    answer = client.answer("POST")
+    assert proves(asked, answer.status, answer.body)
+
+
+def on_loop(running: Running, what: Callable[[], object]) -> object:
+    """The result of a call on the sidecar's loop, which does nothing else meanwhile."""
+    results: Queue[object] = Queue()
+    running.call(lambda: results.put(what()))
+    return results.get(timeout=PATIENCE)
+
+
+@pytest.mark.parametrize("raw", [False, True])
+def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
+    """3.7: a sidecar whose app takes no connections says so, and when it takes some again."""
+    told: Queue[bool] = Queue()
+    app = Upstream(serve)
+    app.refuse()
+    with sidecar(app.port, raw=raw, on_app=told.put) as running, running.connect() as client:
+        # Before anything is announced, and before anybody asks for anything.
+        assert told.get_nowait() is False
+        app.listen()
+        assert told.get(timeout=PATIENCE) is True
+        prove(client)
+        client.send(GET)
+        assert client.answer().status == 200
+        app.kill()
+        with running.connect() as other:
+            prove(other)
+            other.send(GET)
+            assert other.answer().one("x-smartgw-answer") == NOT_SENT
+        assert told.get(timeout=PATIENCE) is False
+        app.listen()
+        assert told.get(timeout=PATIENCE) is True
+    assert told.empty()
+    app.close()
+
+
+def test_an_app_that_goes_while_nobody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """3.7: status tells it though no request has met it."""
+    monkeypatch.setattr("smartgw_hosts.sidecar.upstream.LOOK", 0.05)
+    told: Queue[bool] = Queue()
+    app = Upstream(serve)
+    with sidecar(app.port, on_app=told.put):
+        app.kill()
+        assert told.get(timeout=PATIENCE) is False
+    app.close()
+
+
+def test_an_app_that_does_not_speak_http2() -> None:
+    """3.7, 3.13: a sidecar that announces HTTP/2 says whether its app has it, whoever connects."""
+    told: Queue[bool] = Queue()
+    spoken = [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"]
+
+    def script(connection: Connection) -> None:
+        connection.take(33)
+        connection.send(spoken[0])
+
+    app = Upstream(script)
+    with sidecar(app.port, http2=True, on_app=told.put) as running, running.connect() as client:
+        assert told.get_nowait() is False
+        prove(client)
+        client.send(bytes(33))
+        assert client.receive()
+        assert told.empty()
+        del spoken[0]
+        assert told.get(timeout=PATIENCE) is True
+    app.close()
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "POST"])
+def test_raw_bytes_that_nobody_was_given(method: str) -> None:
+    """3.7: without an app a raw sidecar tells a gateway in HTTP that nothing was sent."""
+    app = Upstream(serve)
+    app.close()
+    body = b"" if method != "POST" else bytes(300_000)
+    head = f"{method} / HTTP/1.1\r\nHost: s\r\nContent-Length: {len(body)}\r\n\r\n"
+    with sidecar(app.port, raw=True) as running:
+        with running.connect() as client:
+            prove(client)
+            client.send(head.encode(), body)
+            answer = client.answer(method)
+            assert (answer.status, answer.one("x-smartgw-answer")) == (502, NOT_SENT)
+            assert client.closed(5)
+        # Whoever has not had the key proven is no gateway that would understand it.
+        with running.connect() as client:
+            client.send(head.encode())
+            assert client.closed(5)
+            assert client.ended == "reset"
+
+
+def close(connection: Connection, request: Request) -> None:
+    connection.close()
+    raise EOFError
+
+
+def reset(connection: Connection, request: Request) -> None:
+    connection.reset()
+    raise EOFError
+
+
+@pytest.mark.parametrize(
+    ("script", "reason", "field"),
+    [
+        (None, "app_unreachable", NOT_SENT),
+        (each(close), "app_closed", "failed=upstream_reset; sent=full"),
+        (answering(b"no\r\n\r\n"), "app_malformed", "failed=upstream_malformed; sent=full"),
+    ],
+)
+def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, field: str) -> None:
+    """3.7, 4.7: a gateway can tell the sidecar's failures from answers, and what was sent."""
+    app = Upstream(script or serve)  # type: ignore[arg-type]
+    if script is None:
+        app.refuse()
+    with sidecar(app.port) as running, running.connect() as client:
+        client.send(GET)
+        answer = client.answer()
+    assert json.loads(answer.body)["error"]["reason"] == reason
+    assert (answer.status, answer.one("x-smartgw-answer")) == (502, field)
+    app.close()
+
+
+@pytest.mark.parametrize(
+    ("head", "sent"),
+    [
+        (b"GET / HTTP/1.1\r\nHost: s\r\n\r\n", "none"),
+        (b"HEAD / HTTP/1.1\r\nHost: s\r\n\r\n", "none"),
+        (b"GET / HTTP/1.1\r\nHost: s\r\nContent-Length: 2\r\n\r\nhi", "full"),
+        (b"DELETE / HTTP/1.1\r\nHost: s\r\n\r\n", "full"),
+    ],
+)
+def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> None:
+    """3.7: it is another host's; a reset is not sure enough for a write, nor with a body."""
+    app = Upstream(each(reset))
+    with sidecar(app.port) as running, running.connect() as client:
+        client.send(head)
+        answer = client.answer(head.split()[0].decode())
+    assert answer.one("x-smartgw-answer") == f"failed=upstream_reset; sent={sent}"
+    app.close()
+
+
+def test_no_app_says_that_nothing_was_sent() -> None:
+    """3.5, 3.7: the mark is the sidecar's alone; an app's own copy goes no further."""
+    forged = b"HTTP/1.1 502 No\r\nX-Smartgw-Answer: " + NOT_SENT.encode()
+    app = Upstream(answering(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
+    with sidecar(app.port) as running, running.connect() as client:
+        client.send(GET)
+        answer = client.answer()
+    assert (answer.status, answer.body, answer.one("x-smartgw-answer")) == (502, b"no", "")
+    app.close()
+
+
+def test_a_kept_connection_that_the_app_has_closed_is_not_used() -> None:
+    """3.7: an app that ended takes no request with it that had not been sent."""
+    ended = threading.Event()
+
+    def script(connection: Connection) -> None:
+        connection.request()
+        connection.reply()
+        ended.wait(PATIENCE)
+
+    app = Upstream(script)
+    with sidecar(app.port) as running, running.connect() as client:
+        client.send(GET)
+        assert client.answer().status == 200
+
+        def take_after_the_end() -> object:
+            # The loop has not read the FIN yet.
+            ended.set()
+            time.sleep(0.3)
+            return running.sidecar.pool.take()
+
+        assert on_loop(running, take_after_the_end) is None
+    app.close()

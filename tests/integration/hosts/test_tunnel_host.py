@@ -1,0 +1,158 @@
+"""The host's end of a tunnel: requests to a real app, over HTTP/2 (smartgw_hosts/tunnel)."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.support.hosts.tunnels import APP, Accepted, HandMadeGateway, dialling
+from tests.support.http2 import Http2Client
+from tests.support.upstreams import Connection, Upstream, accept
+
+
+def app(connection: Connection) -> None:
+    """Answer by the target."""
+    while True:
+        request = connection.head()
+        target = request.raw_target
+        if target == b"/early":
+            connection.reply(b"too much", "413 Content Too Large")
+            connection.ended()
+            return
+        if target == b"/ws":
+            accept(connection, request)
+            while True:
+                connection.more()
+                data, connection.buffer = bytes(connection.buffer), bytearray()
+                connection.send(data.upper())
+        connection.read_body(request)
+        if target == b"/trailers":
+            connection.send(
+                b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
+                b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+                b"2\r\nok\r\n0\r\nX-Sum: 1\r\n\r\n"
+            )
+        else:
+            connection.reply(request.method.encode() + b" %d" % len(request.body))
+
+
+@pytest.fixture(scope="module")
+def upstream() -> Iterator[Upstream]:
+    with closing(Upstream(app)) as served:
+        yield served
+
+
+@pytest.fixture(scope="module")
+def tunnel(upstream: Upstream) -> Iterator[Http2Client]:
+    gateway = HandMadeGateway()
+    with dialling(gateway, upstream.port), gateway.tunnel() as client:
+        yield client
+
+
+def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None:
+    """13.2: each stream is a request to the app, its body of any length."""
+    assert tunnel.answer(tunnel.request("/a?b=%2F")).body == b"GET 0"
+    assert upstream.requests[-1].raw_target == b"/a?b=%2F"
+    assert upstream.requests[-1].one("host") == APP
+    big = b"x" * 1_000_000
+    assert tunnel.answer(tunnel.request("/", "POST", body=big)).body == b"POST 1000000"
+    sized = tunnel.request("/", "PUT", ("content-length", "5"), body=b"hello")
+    assert tunnel.answer(sized).body == b"PUT 5"
+
+
+def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
+    """13.9, 3.5: 1xx answers and trailers pass as from a direct host."""
+    stream = tunnel.answer(tunnel.request("/trailers"))
+    assert [dict(head)[b":status"] for head in stream.interim] == [b"103"]
+    assert stream.body == b"ok"
+    assert stream.trailers == [(b"x-sum", b"1")]
+
+
+def test_an_early_answer_ends_the_upload(tunnel: Http2Client) -> None:
+    """3.6: an answer during an upload arrives, and the rest of the body is not wanted."""
+    number = tunnel.request("/early", "POST", body=b"x", end=False)
+    stream = tunnel.answer(number)
+    assert stream.status == 413
+    assert stream.body == b"too much"
+
+
+def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
+    """13.10: WebSockets go by RFC 8441."""
+    tunnel.until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)
+    number = tunnel.request("/ws", "CONNECT", (":protocol", "websocket"), end=False)
+    stream = tunnel.streams[number]
+    tunnel.until(lambda: stream.status)
+    assert stream.status == 200
+    tunnel.send(number, b"hello", end=False)
+    tunnel.until(lambda: stream.body or stream.ended)
+    assert stream.body == b"HELLO"
+    tunnel.h2.end_stream(number)
+    tunnel.flush()
+
+
+def test_many_clients_that_leave_do_not_end_the_tunnel(
+    tunnel: Http2Client, upstream: Upstream
+) -> None:
+    """13.10: the tunnel stays, however many requests are aborted, and the app hears of each."""
+    for _ in range(1_500):
+        number = tunnel.request("/", "POST", body=b"x", end=False)
+        tunnel.h2.reset_stream(number, 8)
+        tunnel.flush()
+    assert tunnel.answer(tunnel.request("/")).body == b"GET 0"
+
+
+def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) -> None:
+    """13.7: whatever stands at the address for a moment, the gateway comes back."""
+    gateway = HandMadeGateway()
+    with dialling(gateway, upstream.port):
+        other = Accepted(gateway.listener.accept()[0])
+        other.request_head()
+        other.send(b"220 mail.example ESMTP\r\n\r\n")
+        other.close()
+        with gateway.tunnel() as client:
+            assert client.answer(client.request("/")).body == b"GET 0"
+
+
+def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
+    """13.11: GOAWAY first, then what is in flight, then the end."""
+    gateway = HandMadeGateway()
+    with dialling(gateway, upstream.port) as end, gateway.tunnel() as client:
+        number = client.request("/", "POST", body=b"x", end=False)
+        end()
+        client.until(lambda: client.goaway is not None)
+        client.send(number, b"y")
+        assert client.answer(number).body == b"POST 2"
+        client.until(lambda: False)
+
+
+def test_a_host_tells_that_its_app_is_away() -> None:
+    """3.7, 13.2: what it says holds for a tunnel, so it opens a new one and ends the old one."""
+    gateway = HandMadeGateway()
+    with (
+        closing(Upstream(app)) as upstream,
+        dialling(gateway, upstream.port),
+        gateway.tunnel() as first,
+    ):
+        assert first.answer(first.request("/")).status == 200
+        upstream.kill()
+        stream = first.answer(first.request("/"))
+        assert stream.status == 502
+        assert "sent=none" in stream.one("x-smartgw-answer")
+        with gateway.tunnel():
+            assert not gateway.admissions[-1].opening.description.ready
+            first.until(lambda: first.goaway is not None)
+            upstream.listen()
+            with gateway.tunnel() as third:
+                assert gateway.admissions[-1].opening.description.ready
+                assert third.answer(third.request("/")).status == 200
+
+
+def test_a_host_ends_when_a_newer_process_runs(upstream: Upstream) -> None:
+    """13.3: it does not dial again, and says so."""
+    gateway = HandMadeGateway()
+    with dialling(gateway, upstream.port, superseded=True):
+        accepted, _ = gateway.admit()
+        body = b'{"error": {"reason": "superseded_boot", "message": "newer"}}'
+        head = b"HTTP/1.1 409 Conflict\r\nContent-Length: %d\r\n\r\n" % len(body)
+        with accepted:
+            accepted.send(head, body)

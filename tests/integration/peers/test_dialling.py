@@ -1,0 +1,287 @@
+"""For whom a peer's gateways are dialled, and which are doubted: a PeerPool over a dialler that
+opens nothing, or connections to whoever listens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.forward_tokens import Keyring
+from smartgw.transport import headers
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.http1_client import UpstreamConnection
+from smartgw.transport.upstream.peer_pool import FIRST_DIALS, DialWindow, PeerLinks
+from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.ownership.clusters import Gateway, parse
+from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.tasks import end
+from tests.support.raw_peer import cluster_key, entry, list_text
+from tests.support.servers import PATIENCE
+from tests.support.tcp_servers import listening
+
+AWAY, SOUND, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
+
+
+class Pools:
+    """What PeerLinks need of the process' pools. `asked` counts the dials to each port."""
+
+    def __init__(self) -> None:
+        self.asked: Counter[int] = Counter()
+        self.tasks: list[asyncio.Task[None]] = []
+        self.dialling, self.idle, self.limit = 0, 75.0, 1_000
+        self.loop = asyncio.get_running_loop()
+        self.wanting: dict[object, None] = {}
+        self.resting: dict[object, None] = {}
+        self.hang = False
+        self.refused, self.hanging = asyncio.Event(), asyncio.Event()
+        self.dialler = self
+        self.failed: list[object] = []
+        counters = SimpleNamespace(link_failures=Counter())
+        self.handler = SimpleNamespace(
+            counters=counters, attempt_failed=lambda exchange, _, **__: self.failed.append(exchange)
+        )
+
+    def make_room(self) -> bool:
+        return True
+
+    def freed(self) -> None:
+        assert not self.wanting
+
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
+        self.tasks.append(asyncio.get_running_loop().create_task(coroutine))
+
+    async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
+        self.asked[gateway.port] += 1
+        if gateway.port == AWAY and not self.hang:
+            self.refused.set()
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "refused"))
+        if gateway.port == DROPPING:
+            await asyncio.sleep(0)
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "reset"), dropped=True)
+        if gateway.port in (SILENT, ALSO_SILENT):
+            await asyncio.sleep(0)
+            raise ConnectFailed(Verdict(Proof.TIMEOUT, "no connection in time"), silent=True)
+        if gateway.port == AWAY:
+            self.hanging.set()
+        await asyncio.Event().wait()
+
+
+def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, Any]:
+    """The links of c1, and that to c2, whose gateways are at these ports."""
+    links = PeerLinks(pools)
+    gateways = [f"{scheme}://127.0.0.1:{port}" for port in ports]
+    clusters = parse(list_text(entry("c1", "http://127.0.0.1:7000"), entry("c2", *gateways)))
+    peers = {"c2": (cluster_key("c2").public_key,)}
+    ring = Keyring("c1", (cluster_key("c1"),), peers)
+    links.follow(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
+    return links, links.link("c2")
+
+
+async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """4.5: it is looked at in the background; who comes meanwhile has the other gateway dialled."""
+    monkeypatch.setattr("smartgw.transport.upstream.peer_pool._PROBE_SECONDS", 0.01)
+    pools: Any = Pools()
+    links, link = linked(pools, AWAY, SOUND)
+    try:
+        # The less loaded of two: one of them goes to the gateway that is away.
+        exchanges = [Waiting() for _ in range(3)]
+        assert link.take(exchanges[0]) is link.take(exchanges[1]) is None
+        async with asyncio.timeout(PATIENCE):
+            await pools.refused.wait()
+            pools.hang = True
+            await pools.hanging.wait()
+            assert pools.asked[SOUND] == 2
+            link.take(exchanges[2])
+            await asyncio.sleep(0)
+        assert pools.asked[SOUND] == 3
+        assert not pools.failed
+    finally:
+        links.close()
+        await end(*pools.tasks)
+
+
+async def test_a_burst_waits_for_the_gateway_that_works() -> None:
+    """4.5: only some handshakes begin at once. No request fails at a gateway that is away."""
+    pools: Any = Pools()
+    links, link = linked(pools, AWAY, SOUND, scheme="https")
+    try:
+        for _ in range(3 * FIRST_DIALS):
+            link.take(Waiting())
+        async with asyncio.timeout(PATIENCE):
+            await pools.refused.wait()
+        await asyncio.sleep(0)
+        assert pools.asked == {AWAY: FIRST_DIALS, SOUND: FIRST_DIALS}
+        assert not pools.failed
+    finally:
+        links.close()
+        await end(*pools.tasks)
+
+
+async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
+    """4.5, 5.1: also the requests for which no handshake has begun fail over then."""
+    pools: Any = Pools()
+    _, link = linked(pools, SILENT, scheme="https")
+    for _ in range(3 * FIRST_DIALS):
+        link.take(Waiting())
+    await pools.tasks[0]
+    assert len(pools.failed) == 3 * FIRST_DIALS
+    await end(*pools.tasks)
+
+
+@pytest.mark.parametrize(
+    ("ports", "rounds"), [((ALSO_SILENT, SILENT), 2), ((DROPPING,), 3), ((AWAY,), 2)]
+)
+async def test_a_burst_fails_over_together_when_no_gateway_is_left(
+    ports: tuple[int, ...], rounds: int
+) -> None:
+    """4.5, 5.1: it does not wait for a failed handshake for each of its requests."""
+    pools: Any = Pools()
+    _, link = linked(pools, *ports, scheme="https")
+    for gate in link.endpoints[:-1]:
+        link.doubt(gate, "it has failed before")
+    for _ in range(10 * FIRST_DIALS):
+        link.take(Waiting())
+    for task in pools.tasks:
+        await task
+    assert len(pools.failed) == 10 * FIRST_DIALS
+    assert pools.asked.total() <= rounds * FIRST_DIALS
+
+
+async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
+    """4.5: a load balancer without backends accepts connections, and ends them."""
+    pools: Any = Pools()
+    _, link = linked(pools, DROPPING, scheme="https")
+    link.take(Waiting())
+    for task in pools.tasks:
+        await task
+    assert (len(pools.failed), pools.asked.total()) == (1, 1)
+
+
+async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
+    """4.5: connections that became free have served the burst, and its handshakes are left over."""
+    pools: Any = Pools()
+    _, link = linked(pools, DROPPING, scheme="https")
+    burst = [Waiting() for _ in range(FIRST_DIALS)]
+    for exchange in burst:
+        link.take(exchange)
+    await asyncio.sleep(0)
+    link.endpoints[0].heard = pools.loop.time()
+    for exchange in burst:
+        link.withdraw(exchange)
+    await asyncio.gather(*pools.tasks)
+    assert not link.doubts_all()
+
+
+def test_lost_handshakes_halve_the_window_once_a_round() -> None:
+    """4.5: those that began together count as one. A gateway that loses a single one has failed."""
+    window = DialWindow()
+    window.succeed(wanted=True)
+    sizes = [window.size]
+    for began in range(1, 6):
+        assert all(window.back_off(began, began + 0.5) for _ in range(10))
+        sizes.append(window.size)
+    assert sizes == [33, 16, 8, 4, 2, 1]
+    assert not window.back_off(6, 6.5)
+
+
+class Handler:
+    """What connections tell of: exchanges are carried, what becomes of them is `told`."""
+
+    def __init__(self, pools: Pools) -> None:
+        self.pools = pools
+        self.flush_queue = FlushQueue(asyncio.get_running_loop())
+        self.counters = SimpleNamespace(
+            upstream_connections=0, upstream_connections_total=0, links_opened=0
+        )
+        self.told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    def carry(self, exchange: Any, connection: UpstreamConnection) -> None:
+        self.connection = connection
+        connection.send_request(exchange, exchange.request, None)
+
+    def run(self, exchange: Any, work: Callable[..., None], *arguments: object) -> None:
+        work(exchange, *arguments)
+
+    def reply(self, *_: object) -> None:
+        pass
+
+    def upstream_failed(self, exchange: Any, reason: object, detail: str) -> None:
+        self.connection.reset()
+        self.told.set_result(detail)
+
+
+class Connecting(Pools):
+    """Opens connections without the proof that a link begins with."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.handler: Any = Handler(self)
+        self.deadlines = Deadlines(asyncio.get_running_loop(), 1.0)
+
+    async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
+        loop = asyncio.get_running_loop()
+        marking: Any = SimpleNamespace(head=lambda *_: b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+
+        def made() -> UpstreamConnection:
+            return UpstreamConnection(
+                self.handler,
+                loop,
+                self.deadlines,
+                Bounds(),
+                headers.peer_response_names(),
+                opening=None,
+                on_proof=lambda *_: None,
+                on_lost=self.freed,
+                marking=marking,
+            )
+
+        return (await loop.create_connection(made, gateway.host, gateway.port))[1]
+
+
+class Waiting:
+    """What connections need to know of an exchange."""
+
+    app_id, request = "app", SimpleNamespace(method=b"GET", length=0)
+    request_done = True
+    upstream = None
+
+
+@pytest.mark.parametrize(
+    ("said", "failing"),
+    [
+        (b"", True),
+        (b"HTTP/1.1 200 OK\r\nContent-Le", True),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhel", False),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n", False),
+    ],
+    ids=["nothing", "half a head", "a counted body", "a chunked body"],
+)
+async def test_an_answer_that_breaks_off_is_its_apps_fault(said: bytes, failing: bool) -> None:
+    """4.5: no app makes the gateway that passes its answer on one that is asked last."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(said)
+        writer.close()
+
+    async with listening(serve) as port:
+        pools = Connecting()
+        links, link = linked(pools, port)
+        try:
+            async with asyncio.timeout(PATIENCE):
+                link.take(Waiting())
+                await pools.handler.told
+            assert bool(link._gates[0].failing) is failing
+        finally:
+            links.close()

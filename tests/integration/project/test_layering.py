@@ -1,0 +1,452 @@
+"""The rules of the layout, checked over the source: who imports whom, and who does I/O.
+
+Four packages; `smartgw` may import the other three, which import neither it nor each other.
+A module is pure, deciding without I/O, clock or chance, unless it is listed in DOES_IO: new
+code starts pure.
+"""
+
+import ast
+import builtins
+import functools
+import gc
+import graphlib
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import REPO
+
+PACKAGES = {
+    "smartgw_hosts": REPO / "hosts/smartgw_hosts",
+    "smartgw_dns": REPO / "dns/smartgw_dns",
+    "smartgw_certs": REPO / "certs/smartgw_certs",
+    "smartgw": REPO / "smartgw",
+}
+# Beyond the standard library and itself, what each package may import.
+MAY_IMPORT = {
+    "smartgw_hosts": {"nats", "nkeys", "nacl"},
+    "smartgw_dns": {"dns"},
+    "smartgw_certs": {"acme", "josepy", "cryptography"},
+    "smartgw": {
+        *("smartgw_hosts", "smartgw_dns", "smartgw_certs"),
+        *("aiohttp", "cryptography", "hiredis", "idna", "jwt", "nacl", "pydantic", "pydantic_core"),
+        *("ngh2", "uvloop"),
+    },
+}
+# Imported inside a function only, by whoever has it: the light install does not.
+# Or since it is large, and most gateways need none of it.
+MAY_IMPORT_LATE = {
+    "smartgw_hosts.middleware": {"aiohttp"},
+    "smartgw.peers.certificate": {"cryptography"},
+    "smartgw.admission.store_places": {"redis"},
+    "smartgw.cli.completion": {"shtab"},
+    "smartgw.cli.top": {"textual"},
+    "smartgw.domains.public_suffixes": {"publicsuffixlist"},
+    "smartgw.plugins.encoders": {"backports", "brotli", "compression"},
+}
+# Imported at once, by a module that is itself imported inside a function only.
+MAY_IMPORT_IN_LATE_MODULES = {
+    "smartgw.cli.top_screen": {"rich", "textual"},
+}
+# Whoever imports these has installed an extra.
+OF_EXTRAS = {
+    "smartgw_hosts.http.http2_roles": {"ngh2"},
+    "smartgw_hosts.http.http2_session": {"ngh2"},
+    "smartgw_hosts.tunnel.connection": {"ngh2"},
+    "smartgw_hosts.tunnel.http2_app": {"ngh2"},
+}
+# Modules, or packages with all in them, that do I/O and decide nothing.
+DOES_IO = {
+    "smartgw.__main__",
+    "smartgw.transport",
+    "smartgw.admission.meter",
+    *("smartgw.admission.shared_counters", "smartgw.admission.store_connection"),
+    "smartgw.admission.store_places",
+    *("smartgw.apart", "smartgw.api"),
+    *("smartgw.app", "smartgw.config.certificate_files", "smartgw.certificates"),
+    "smartgw.executor",
+    *("smartgw.changes.acceptance", "smartgw.changes.history", "smartgw.changes.judged_file"),
+    "smartgw.cli",
+    "smartgw.config.load",
+    "smartgw.config.fields",
+    *(
+        "smartgw.domains.public_suffixes",
+        "smartgw.domain_checks.prober",
+        "smartgw.domain_checks.watcher",
+    ),
+    *("smartgw.domain_checks.web_file", "smartgw.domain_checks.wiring"),
+    *("smartgw.demo", "smartgw.descriptors", "smartgw.exhaustion", "smartgw.gateway_bus"),
+    "smartgw.http_client",
+    "smartgw.listeners",
+    *("smartgw.memory", "smartgw.nameserver"),
+    "smartgw.peers.follow",
+    "smartgw.peers.sources",
+    "smartgw.peers.certificate",
+    "smartgw.peers.whereabouts",
+    *("smartgw.installation", "smartgw.native"),
+    "smartgw.plugins.interpreter",
+    *("smartgw.probes.core.answer", "smartgw.probes.look", "smartgw.probes.service"),
+    *("smartgw.rollouts.leader", "smartgw.rollouts.lease"),
+    *("smartgw.rollouts.participant", "smartgw.rollouts.service"),
+    "smartgw.processes",
+    "smartgw.proxy",
+    "smartgw.state",
+    *("smartgw.scratch", "smartgw.trust"),
+    "smartgw.usage.ledger",
+    *("smartgw.wiring", "smartgw.watch"),
+    "smartgw_certs.account",
+    *("smartgw_dns.authority", "smartgw_dns.forwarder", "smartgw_dns.server"),
+    *("smartgw_dns.update", "smartgw_dns.transfers.notifier", "smartgw.zones"),
+    *("smartgw_hosts.agent", "smartgw_hosts.boot", "smartgw_hosts.pinned_tls"),
+    "smartgw_hosts.ownership.source",
+    "smartgw_hosts.write_guard",
+    "smartgw_hosts.bus.client",
+    "smartgw_hosts.bus.connection",
+    "smartgw_hosts.bus.queue",
+    "smartgw_hosts.bus.requests",
+    "smartgw_hosts.bus.user_key",
+    "smartgw_hosts.registry.enrolment_file",
+    "smartgw_hosts.keyfile",
+    "smartgw_hosts.registry.discovery",
+    "smartgw_hosts.middleware",
+    *("smartgw_hosts.protocol.rate_limited_log", "smartgw_hosts.resolver"),
+    "smartgw_hosts.tasks",
+    *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
+    *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
+    "smartgw_hosts.sidecar.upstream",
+    "smartgw_hosts.sidecar.http",
+    "smartgw_hosts.sidecar.raw",
+    *("smartgw_hosts.http.relay", "smartgw_hosts.http.http2_session", "smartgw_hosts.http.writer"),
+    *("smartgw_hosts.http.http2_roles", "smartgw_hosts.tunnel.http2_app"),
+    *("smartgw_hosts.tunnel.agent", "smartgw_hosts.tunnel.connection", "smartgw_hosts.tunnel.dial"),
+}
+# Within a package that does I/O, what is pure all the same.
+PURE = {
+    *("smartgw.transport.headers", "smartgw.proxy.load_balancer", "smartgw.proxy.log_line"),
+    "smartgw.proxy.plugins.circuit",
+    *("smartgw.transport.upstream.fair_queue", "smartgw.proxy.sticky"),
+    "smartgw.transport.upstream.url_health",
+    *("smartgw.transport.websocket", "smartgw.api.models"),
+    "smartgw.api.forms",
+    *("smartgw.apart.portion", "smartgw.apart.taken", "smartgw.state.tenants"),
+    "smartgw.api.page.tables",
+    *("smartgw.certificates.records", "smartgw.certificates.sites"),
+    *("smartgw.routing.names", "smartgw.state.records", "smartgw.state.rule_records"),
+    *("smartgw.state.desired", "smartgw.state.durable", "smartgw.state.jetstream"),
+    *("smartgw.state.zone_records", "smartgw.state.domain_records"),
+    *("smartgw.processes.messages", "smartgw.processes.reload"),
+}
+IO_MODULES = {
+    *("asyncio", "io", "logging", "multiprocessing", "os", "random", "secrets", "select"),
+    *("selectors", "shutil", "signal", "socket", "ssl", "subprocess", "tempfile", "threading"),
+    *("time", "aiohttp", "nats", "redis", "uvloop", "dns.asyncresolver", "dns.query"),
+    *("dns.resolver", "acme.client", "http.client", "urllib.request"),
+}
+PURE_PARTS = {"socket.AF_INET", "socket.AF_INET6", "socket.inet_pton"}
+"""Of `IO_MODULES`, what only reads or writes values."""
+IO_CALLS = {"open", "print", "input", "now", "utcnow", "today", "read_text", "read_bytes"}
+# Each with the word that says what is meant.
+AVOIDED = {
+    "backend": "host or upstream",
+    "node": "host, gateway or cluster",
+    "manager": "what it does",
+    "helper": "what it does",
+    "util": "what it does",
+    "utils": "what it does",
+}
+# Words that an RFC has for something else: the node of a Forwarded field (RFC 7239 section 6).
+WORDS_OF_RFCS: dict[str, set[str]] = {}
+MOST_LINES = {"tests": 800, "packages": 800}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def trees_are_no_garbage() -> Iterator[None]:
+    """Parsing all sources takes a third of the time without looking for garbage among them."""
+    gc.disable()
+    yield
+    tree.cache_clear()
+    gc.enable()
+
+
+def module_name(package: str, path: Path) -> str:
+    """Return the name that a file of a package is imported under."""
+    parts = path.relative_to(PACKAGES[package]).with_suffix("").parts
+    return ".".join([package, *parts]).removesuffix(".__init__")
+
+
+MODULES = [
+    (package, module_name(package, path), path)
+    for package, root in PACKAGES.items()
+    for path in sorted(root.rglob("*.py"))
+]
+"""Package, module, file. A rule is one test of all, for there are many hundreds."""
+SOURCES = sorted(
+    path
+    for root in (*PACKAGES.values(), REPO / "tests")
+    for path in root.rglob("*.py")
+    if "data" not in path.parts
+)
+
+
+def does_io(module: str) -> bool:
+    """Tell whether a module of ours may do I/O."""
+    return _within(module, DOES_IO) and not _within(module, PURE)
+
+
+def _within(module: str, names: set[str]) -> bool:
+    return any(module == name or module.startswith(f"{name}.") for name in names)
+
+
+@functools.cache
+def tree(path: Path) -> ast.Module:
+    """Return the syntax tree of a file."""
+    return ast.parse(path.read_text())
+
+
+@functools.cache
+def imports(path: Path) -> frozenset[str]:
+    """Return the full names of the modules that a file imports when it runs."""
+    return frozenset(name for node in statements(path, _for_types) for name in _imported(node))
+
+
+def statements(path: Path, skip: Callable[[ast.AST], bool] = lambda _: False) -> Iterator[ast.AST]:
+    """Walk the statements of a file, which are few beside its expressions."""
+    left: list[ast.AST] = [tree(path)]
+    for node in left:
+        yield node
+        for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+            left += (child for child in getattr(node, block, ()) if not skip(child))
+
+
+def _for_types(node: ast.AST) -> bool:
+    return (
+        isinstance(node, ast.If)
+        and isinstance(node.test, ast.Name)
+        and node.test.id == "TYPE_CHECKING"
+    )
+
+
+def _imported(node: ast.AST) -> set[str]:
+    if isinstance(node, ast.Import):
+        return {alias.name for alias in node.names}
+    if isinstance(node, ast.ImportFrom):
+        assert node.level == 0, f"line {node.lineno}: absolute imports only"
+        return {node.module or ""} | {f"{node.module}.{alias.name}" for alias in node.names}
+    return set()
+
+
+def test_a_package_imports_only_what_it_may() -> None:
+    """Layout: smartgw may import the three others; they import neither it nor each other."""
+    wrong: dict[str, set[str]] = {}
+    for package, module, path in MODULES:
+        roots = {name.partition(".")[0] for name in imports(path)}
+        late = MAY_IMPORT_LATE.get(module, set())
+        may = MAY_IMPORT[package] | late | MAY_IMPORT_IN_LATE_MODULES.get(module, set())
+        may |= OF_EXTRAS.get(module, set())
+        others = roots - set(sys.stdlib_module_names) - {package} - may
+        first = {name for node in tree(path).body for name in _imported(node)}
+        if found := others | (first & late):
+            wrong[module] = found
+    assert wrong == {}
+
+
+def test_a_pure_module_does_no_io() -> None:
+    """Layout: what decides does no I/O; time and nonces come in, what to do goes out."""
+    wrong: dict[str, set[str]] = {}
+    for _, module, path in MODULES:
+        if does_io(module):
+            continue
+        names = imports(path) - PURE_PARTS
+        if names != imports(path) and not any(name.startswith("socket.") for name in names):
+            names -= {"socket"}
+        found = {n for n in names for m in IO_MODULES if n == m or n.startswith(f"{m}.")}
+        found |= {name for name in names if name.partition(".")[0] in PACKAGES and does_io(name)}
+        calls = {
+            node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
+            for node in ast.walk(tree(path))
+            if isinstance(node, ast.Call)
+        }
+        if found := found | (calls & IO_CALLS):
+            wrong[module] = found
+    assert wrong == {}
+
+
+def test_imports_go_in_no_circle() -> None:
+    """Layout: imports go down only, those for the type checker too, among files and folders."""
+    names = {module for _, module, _ in MODULES}
+    files = {module: _named(path) & names - {module} for _, module, path in MODULES}
+    folders: dict[str, set[str]] = {}
+    for module, imported in files.items():
+        folder = _folder(module)
+        if module == "smartgw.api.api":
+            # It puts the API together, from folders of operations that use what lies beside it.
+            imported = {name for name in imported if not name.startswith(f"{folder}.")}
+        folders.setdefault(folder, set()).update({_folder(name) for name in imported} - {folder})
+    for graph in (files, folders):
+        try:
+            graphlib.TopologicalSorter(graph).prepare()
+        except graphlib.CycleError as error:
+            pytest.fail(f"a circle: {' <- '.join(error.args[1])}")
+
+
+def _named(path: Path) -> set[str]:
+    """Return what a file names in imports, wherever they stand."""
+    return {name for node in statements(path) for name in _imported(node)}
+
+
+def _folder(module: str) -> str:
+    """Return the folder of a module; one that lies in none of a package's is by itself."""
+    return module.rpartition(".")[0] if module.count(".") > 1 else module
+
+
+def test_only_the_command_line_knows_the_whole() -> None:
+    """Layout: app.py builds everything, so nothing that it builds may import it."""
+    knowing = {module for _, module, path in MODULES if "smartgw.app" in imports(path)}
+    assert {name for name in knowing if not name.startswith("smartgw.cli.")} == set()
+
+
+def test_io_lists_name_modules_that_exist() -> None:
+    """A module that was renamed or became pure leaves the list of those that do I/O."""
+    names = {module for _, module, _ in MODULES}
+    assert (DOES_IO | PURE) - names == set()
+
+
+def test_init_files_are_only_in_the_packages() -> None:
+    """Layout: a stray dns/__init__.py or tests/dns/__init__.py would shadow dnspython."""
+    listed = subprocess.run(
+        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*__init__.py"],
+        cwd=REPO,
+        capture_output=True,
+        text=True,
+    )
+    if listed.returncode:
+        pytest.skip("not a git checkout")
+    roots = tuple(PACKAGES.values())
+    paths = [REPO / line for line in listed.stdout.splitlines()]
+    assert [p for p in paths if not any(p.is_relative_to(root) for root in roots)] == []
+
+
+MOST_FILES = 20
+
+
+def test_a_folder_can_be_seen_at_a_glance() -> None:
+    """Layout: a folder of product code has 20 files at most, but for the commands."""
+    folders = {path.parent for _, _, path in MODULES if path.parent.name != "cli"}
+    sizes = {str(folder): len(list(folder.glob("*.py"))) for folder in folders}
+    assert {name: size for name, size in sizes.items() if size > MOST_FILES} == {}
+
+
+def test_a_module_can_be_read_as_a_whole() -> None:
+    """House rule: short enough to see whole, opening with what it owns in under eight lines."""
+    wrong: dict[str, str] = {}
+    for path in SOURCES:
+        name = str(path.relative_to(REPO))
+        most = MOST_LINES["tests" if REPO / "tests" in path.parents else "packages"]
+        if (lines := path.read_text().count("\n")) >= most:
+            wrong[name] = f"{lines} lines"
+        docstring = ast.get_docstring(tree(path)) or ""
+        if not 0 <= docstring.count("\n") < 8 or not docstring:
+            wrong[name] = f"a docstring of {len(docstring.splitlines())} lines"
+    assert wrong == {}
+
+
+def test_names_use_the_words_of_the_contract() -> None:
+    """House rule: one word for a thing, in code as in the contract."""
+    wrong: dict[str, dict[str, str]] = {}
+    for _, module, path in MODULES:
+        found = {word for name in _defined(path) for word in _words(name) if word in AVOIDED}
+        found |= {word for word in _words(module) if word in AVOIDED}
+        if found := found - WORDS_OF_RFCS.get(module, set()):
+            wrong[module] = {word: f"say {AVOIDED[word]}" for word in found}
+    assert wrong == {}
+
+
+def _defined(path: Path) -> Iterator[str]:
+    for node in ast.walk(tree(path)):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            yield node.name
+        elif isinstance(node, ast.arg):
+            yield node.arg
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+
+
+@functools.cache
+def _words(name: str) -> list[str]:
+    """Split snake_case, CamelCase and dots into lower-case words, without a plural s."""
+    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)
+    return [word.lower().removesuffix("s") if word != "utils" else word for word in words]
+
+
+def test_a_public_class_name_occurs_once() -> None:
+    """House rule: one word for one thing, one thing for one word, over all packages."""
+    modules: dict[str, list[str]] = {}
+    for _, module, path in MODULES:
+        for node in tree(path).body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                modules.setdefault(node.name, []).append(module)
+    assert {name: some for name, some in modules.items() if len(some) > 1} == {}
+
+
+def test_modules_that_are_named_exist() -> None:
+    """House rule: a docstring or comment that sends its reader to another module names one."""
+    modules = {path.name for path in SOURCES}
+    wrong = {
+        str(path.relative_to(REPO)): left
+        for path in SOURCES
+        if "tests" not in path.relative_to(REPO).parts
+        and (left := set(re.findall(r"\b[a-z_0-9]+\.py\b", path.read_text())) - modules)
+    }
+    assert wrong == {}
+
+
+def test_errors_that_are_named_exist() -> None:
+    """House rule: a docstring says by its name what is raised."""
+    errors = {name for name in vars(builtins) if name[0].isupper()}
+    for path in SOURCES:
+        for node in statements(path):
+            if isinstance(node, ast.ClassDef):
+                errors.add(node.name)
+            elif isinstance(node, ast.Import | ast.ImportFrom):
+                errors.update(name.name for name in node.names)
+    wrong = {
+        str(path.relative_to(REPO)): left
+        for path in SOURCES
+        if (left := set(re.findall(r"\b[Rr]aises ([A-Z]\w+)", path.read_text())) - errors)
+    }
+    assert wrong == {}
+
+
+def test_nothing_is_left_for_later() -> None:
+    """House rule: no notes to oneself in the source."""
+    marks = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X)\b")
+    found = {str(path.relative_to(REPO)): marks.findall(path.read_text()) for path in SOURCES}
+    assert {name: left for name, left in found.items() if left} == {}
+
+
+def test_no_test_asserts_what_the_machine_decides() -> None:
+    """House rule: how long something takes at most is the machine's affair; `./run prove` has
+    checks of that. What must not come too early may be measured.
+    """
+    wrong: dict[str, list[int]] = {}
+    for path in SOURCES:
+        if path.name.startswith("test_") and (found := [*_at_most(path)]):
+            wrong[str(path.relative_to(REPO))] = found
+    assert wrong == {}, "compare with something else of the same run, or count"
+
+
+def _at_most(path: Path) -> Iterator[int]:
+    """Lines that assert that a moment is before another: `assert time.monotonic() - begun < 2`."""
+    for node in statements(path):
+        if isinstance(node, ast.Assert):
+            for compared in ast.walk(node.test):
+                if isinstance(compared, ast.Compare):
+                    sides = [compared.left, *compared.comparators]
+                    for less, more, sign in zip(sides, sides[1:], compared.ops, strict=False):
+                        later = less if isinstance(sign, ast.Lt | ast.LtE) else more
+                        if "time.monotonic() - " in ast.unparse(later):
+                            yield node.lineno

@@ -1,0 +1,51 @@
+"""Tests that need a missing program are skipped locally and fail in CI."""
+
+import pytest
+
+from tests.support.paths import REPO
+
+TESTS = """
+import pytest
+from tests.support.servers import find_binary
+
+@pytest.fixture(scope="module")
+def server():
+    return find_binary("absent-server")
+
+def test_by_fixture(server): pass
+def test_by_cached_fixture(server): pass
+
+@pytest.mark.needs("sh", "absent-client")
+def test_by_marker(): pass
+
+@pytest.mark.needs("sh")
+def test_installed(): pass
+"""
+
+
+@pytest.fixture(autouse=True)
+def importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(REPO))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_PLUGINS", "tests.support.missing_programs,xdist.plugin")
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_skips_and_names_the_programs(pytester: pytest.Pytester, workers: str) -> None:
+    pytester.makepyfile(TESTS)
+    result = pytester.runpytest_subprocess("-n", workers)
+    result.assert_outcomes(passed=1, skipped=3)
+    assert result.ret == 0
+    result.stdout.fnmatch_lines(
+        ["Skipped 3 tests that need absent-client, absent-server. *install"]
+    )
+
+
+def test_ci_fails_instead(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(TESTS)
+    pytester.runpytest_subprocess("--require-programs").assert_outcomes(passed=1, errors=3)
+
+
+def test_a_missing_file_is_still_a_failure(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("def test_file(): open('absent-file')")
+    pytester.runpytest_subprocess().assert_outcomes(failed=1)

@@ -1,0 +1,182 @@
+"""17.35: the gate, with the real scanner and a database of three real vulnerabilities."""
+
+import json
+import zipfile
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from infra.release import components, gate
+from infra.release.__main__ import REPORT, SUMS, file_away, main
+from smartgw.installation.record import checksums, hash_files
+from tests.support.servers import free_port
+
+needs_scanner = pytest.mark.needs("osv-scanner")
+
+ADVISORIES = [
+    ("CVE-2020-14343", "PyPI", "pyyaml", "5.4", "AV:N/AC:L/PR:N"),
+    ("CVE-2021-23337", "npm", "lodash", "4.17.21", "AV:N/AC:L/PR:H"),
+    ("CVE-2023-4911", "Debian:12", "glibc", "2.36-9+deb12u3", "AV:L/AC:L/PR:L"),
+]
+"""Id, ecosystem, package, the version that fixes it, and how it is attacked."""
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Path:
+    for name, ecosystem, package, fixed, attack in ADVISORIES:
+        ranges = [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fixed}]}]
+        advisory = {
+            "id": name,
+            "modified": f"{date.today()}T00:00:00Z",
+            "severity": [{"type": "CVSS_V3", "score": f"CVSS:3.1/{attack}/UI:N/S:U/C:H/I:H/A:H"}],
+            "affected": [{"package": {"ecosystem": ecosystem, "name": package}, "ranges": ranges}],
+        }
+        folder = tmp_path / "osv/osv-scanner" / ecosystem.partition(":")[0]
+        folder.mkdir(parents=True)
+        with zipfile.ZipFile(folder / "all.zip", "w") as export:
+            export.writestr(f"{name}.json", json.dumps(advisory))
+    return tmp_path / "osv"
+
+
+def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -> Path:
+    """Return the folder of a candidate whose image has these two packages."""
+    files = {
+        "etc/debian_version": "12.1\n",
+        "var/lib/dpkg/status.d/libc6": f"Package: libc6\nSource: glibc\nVersion: {libc}\n",
+        "usr/share/doc/libc6/copyright": "",
+        "site/PyYAML.dist-info/METADATA": f"Name: PyYAML\nVersion: {pyyaml}\n",
+    }
+    for name, text in files.items():
+        (work / name).parent.mkdir(parents=True, exist_ok=True)
+        (work / name).write_text(text)
+    listed = [*components.debian_packages(work), *components.page_libraries()]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sys.path", [str(work / "site")])
+        listed += components.python_packages()
+    folder = work / "dist/1.2.3-unchecked-1"
+    folder.mkdir(parents=True)
+    (folder / "image.cdx.json").write_text(json.dumps({"components": listed}))
+    (folder / SUMS).write_text(checksums(hash_files(folder, folder)))
+    return folder
+
+
+@needs_scanner
+def test_a_known_hole_stops_a_release(tmp_path: Path, database: Path) -> None:
+    """17.35: the gate names it, and its report stays beside that of the good candidate."""
+    local = f"--database={database}"
+    assert main(["gate", str(candidate(tmp_path, pyyaml="5.3")), local]) == 1
+    assert main(["gate", str(candidate(tmp_path, libc="2.36-9+deb12u1")), local]) == 1
+    assert main(["gate", str(candidate(tmp_path)), local]) == 0
+    reports = {path.parent.name: path.read_text() for path in tmp_path.glob(f"dist/*/{REPORT}")}
+    assert "STOPS  pyyaml 5.3: CVE-2020-14343, score 9.8" in reports["1.2.3-refused-1"]
+    assert "STOPS  glibc 2.36-9+deb12u1: CVE-2023-4911, score 7.8" in reports["1.2.3-refused-2"]
+    assert "4 components, 0 of 0 findings" in reports["1.2.3"]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "all.zip is missing",
+        "older than 7 days",
+        "damaged",
+        "not on the PATH",
+        pytest.param("incomplete", marks=needs_scanner),
+        pytest.param("out of reach", marks=needs_scanner),
+    ],
+)
+def test_nothing_passes_unchecked(
+    tmp_path: Path, database: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """17.35: without a usable database the gate says so, and the candidate stays one."""
+    folder, export = candidate(tmp_path), database / "osv-scanner/npm/all.zip"
+    options = [f"--database={database}"]
+
+    def only_advisory(text: str) -> None:
+        with zipfile.ZipFile(export, "w") as file:
+            file.writestr("A.json", text)
+
+    match fault:
+        case "all.zip is missing":
+            export.unlink()
+        case "older than 7 days":
+            only_advisory('{"id": "A", "modified": "2020-01-01T00:00:00Z"}')
+        case "damaged":
+            only_advisory('{"id": "A", "modi')
+        case "not on the PATH":
+            monkeypatch.setenv("PATH", str(tmp_path))
+        case "incomplete":
+            only_advisory(json.dumps({"id": "A", "modified": f"{date.today()}T00:00:00Z"}))
+        case "out of reach":
+            monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{free_port()}")
+            options = []
+    assert main(["gate", str(folder), *options]) == 1
+    assert fault in (folder / REPORT).read_text()
+
+
+def test_a_changed_candidate_is_not_checked(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """17.35: removing a list of components is no way through the gate."""
+    folder = candidate(tmp_path)
+    (folder / "image.cdx.json").unlink()
+    assert main(["gate", str(folder)]) == 1
+    assert "not as built: image.cdx.json" in capsys.readouterr().err
+
+
+def test_the_latest_verdict_comes_first(tmp_path: Path) -> None:
+    """17.35: a refused candidate can pass later; a release keeps its name, and all reports."""
+    folder, names = candidate(tmp_path), []
+    for verdict in ("refused", "unchecked", "passed", "refused"):
+        folder = file_away(folder, gate.Verdict(verdict), verdict)
+        names.append(folder.name)
+    assert names == ["1.2.3-refused-1", "1.2.3-refused-1", "1.2.3", "1.2.3"]
+    assert (folder / REPORT).read_text().split() == ["refused", "passed", "unchecked", "refused"]
+
+
+CONTROL = gate.CONTROLS["PyPI"]
+
+
+def scanned(score: str, word: str | None = None) -> dict[str, Any]:
+    """Return the scanner's JSON with one vulnerability of the control."""
+    entry = {
+        "package": CONTROL._asdict(),
+        "vulnerabilities": [{"id": "GHSA-1", "database_specific": {"severity": word}}],
+        "groups": [{"ids": ["GHSA-1"], "aliases": ["CVE-1"], "max_severity": score}],
+    }
+    return {"results": [{"packages": [entry]}]}
+
+
+@pytest.mark.parametrize(
+    ("score", "word", "stops"),
+    [
+        ("6.9", None, False),
+        ("7.0", None, True),
+        ("", None, True),
+        ("", "MODERATE", False),
+        ("5.0", "HIGH", True),
+        ("9.8", "LOW", True),
+    ],
+)
+def test_the_higher_rating_decides(score: str, word: str | None, stops: bool) -> None:
+    """17.35: HIGH and above stops a release, and so does what nobody has rated."""
+    (finding,) = gate.findings({CONTROL}, scanned(score, word), {})
+    assert finding.stops is stops
+
+
+@pytest.mark.parametrize(("day", "stops"), [(1, False), (2, True)])
+def test_an_exception_ends(day: int, stops: bool) -> None:
+    """17.35: a vulnerability is accepted by any of its ids, with a reason, until a date."""
+    today = date(2030, 1, day)
+    accepted = gate.read_accepted('[CVE-1]\nreason = "unused"\nuntil = 2030-01-01', today)
+    (finding,) = gate.findings({CONTROL}, scanned("9.8"), accepted)
+    assert finding.stops is stops
+    with pytest.raises(ValueError, match="needs a `reason`"):
+        gate.read_accepted("[CVE-1]\nuntil = 2030-01-01", today)
+
+
+def test_a_skipped_component_is_not_clean() -> None:
+    """17.35: the scanner must answer for every component."""
+    with pytest.raises(gate.Unchecked, match="skipped idna"):
+        gate.findings({gate.Package("PyPI", "idna", "3.10")}, scanned("9.8"), {})

@@ -1,0 +1,119 @@
+"""Who accepts on sockets that several processes share: Doors on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import resource
+import socket
+from collections.abc import AsyncIterator, Iterator
+from typing import cast
+
+import pytest
+import uvloop
+
+from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
+from tests.support.servers import PATIENCE
+
+
+@pytest.fixture
+async def bound() -> AsyncIterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        sock.setblocking(False)
+        yield sock
+
+
+class Greeting(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        cast("asyncio.Transport", transport).write(b"hello")
+        transport.close()
+
+
+async def greeted(sock: socket.socket, seconds: float = PATIENCE) -> bool:
+    """Whether who connects is greeted in time."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            reader, writer = await asyncio.open_connection(*sock.getsockname())
+            try:
+                return await reader.read() == b"hello"
+            finally:
+                writer.close()
+    return False
+
+
+@contextlib.contextmanager
+def no_descriptors() -> Iterator[None]:
+    """Nothing more can be opened in this process."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
+    """3.11: for a moment only, and who came meanwhile is served by whoever is there."""
+    doors = Acceptor(asyncio.get_running_loop())
+    await doors.add([bound], Greeting)
+    assert await greeted(bound)
+    doors.step_aside()
+    assert doors.open
+    assert await greeted(bound)
+    doors.close()
+    assert not doors.open
+
+
+async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) -> None:
+    """3.11: a worker that has none free to accept with tries again until it has."""
+    doors = Acceptor(asyncio.get_running_loop())
+    await doors.add([bound], Greeting)
+    doors.step_aside()
+    with no_descriptors():
+        await asyncio.sleep(0.2)
+    assert await greeted(bound)
+    doors.close()
+
+
+async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
+    """11.1: a generation that has ended accepts nobody, though it was about to."""
+    doors = Acceptor(asyncio.get_running_loop())
+    await doors.add([bound], Greeting)
+    doors.step_aside()
+    doors.close()
+    doors.step_aside()
+    await asyncio.sleep(0.2)
+    assert not await greeted(bound, 0.2)
+
+
+def test_a_queue_is_accepted_in_batches() -> None:
+    """3.11: a busy process has few event loop iterations, and must not accept only one in each."""
+
+    async def iterations_for(count: int, sock: socket.socket) -> int:
+        accepted: list[Greeting] = []
+
+        def make() -> Greeting:
+            accepted.append(Greeting())
+            return accepted[-1]
+
+        acceptor = Acceptor(asyncio.get_running_loop())
+        await acceptor.add([sock], make)
+        for _ in range(count):
+            socket.create_connection(sock.getsockname()).close()
+        acceptor.keep_up()
+        iterations = 0
+        while len(accepted) < count:
+            iterations += 1
+            await asyncio.sleep(0)
+        acceptor.close()
+        assert not await greeted(sock, 0.2)
+        return iterations
+
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        assert uvloop.run(iterations_for(10 * BATCH, sock)) <= 20
+
+
+@pytest.mark.parametrize(("held", "most", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
+def test_nearly_full(held: int, most: int, full: bool) -> None:
+    """3.11: an eighth is kept for when no other worker has room."""
+    assert nearly_full(held, most) is full

@@ -1,0 +1,243 @@
+"""Errors of the gateway's own code: who else feels them.
+
+Two data paths in this process, and clients of which some raise in the middle of their exchange.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from smartgw.config.load import Settings
+from smartgw.errors import Reason
+from smartgw.listeners import HTTP, ListeningSocket
+from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.table import HostUpdate
+from smartgw.transport.exchange import Downstream, Exchange
+from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.ownership.clusters import parse
+from tests.support.gateway import identity_of, seed_file
+from tests.support.raw_peer import cluster_key, entry, list_text
+from tests.support.servers import PATIENCE
+from tests.support.tcp_servers import stop_listening
+
+ANSWER = (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n", b"0\r\n\r\n")
+
+
+class Client:
+    """A downstream (`smartgw.transport.exchange.Downstream`) and its address, which raise in the
+    method `raises`.
+    """
+
+    def __init__(self, traffic: LocalDataPlane, app: str, raises: str = "") -> None:
+        self._path = traffic._proxy
+        self._raises = raises
+        self.client_address, self.peer, self.edge = self, "127.0.0.1", None
+        self.scheme, self.cluster, self.deadline = b"http", "", 0.0
+        self.edge = None
+        self.status, self.got = 0, b""
+        self.over = asyncio.Event()
+        head = f"POST / HTTP/1.1\r\nHost: {app}.apps.test\r\nContent-Length: 0"
+        request = parse_request(head.encode(), self._path.request_names, Bounds())
+        self.exchange = Exchange(
+            cast("Downstream", self), request, asyncio.get_running_loop().time(), 20.0
+        )
+        self.exchange.request_done = True
+
+    def begin(self) -> Client:
+        """Have the path take the request, as a connection does."""
+        self._path.run(self.exchange, self._path.accept)
+        return self
+
+    def _call(self, name: str) -> None:
+        if name == self._raises:
+            raise RuntimeError(f"a test's error in {name}")
+
+    def forwarding(self, request: Any) -> tuple[str, list[bytes]]:
+        self._call("forwarding")
+        # The second is no address: it is in the head of a forward that this raises.
+        lines = ForwardedHeaders("c1", ()).lines(self.peer, b"http", request.authority)
+        return ("nobody" if self._raises == "head" else self.peer), lines
+
+    def caller_scheme(self, request: Any) -> bytes:
+        self._call("caller_scheme")
+        return self.scheme
+
+    def await_head(self) -> None:
+        self._call("await_head")
+
+    def send_head(
+        self,
+        exchange: Exchange,
+        status: int,
+        phrase: bytes,
+        lines: list[bytes],
+        length: int,
+        payload: bytes,
+        done: bool,
+        close: bool = False,
+    ) -> None:
+        self._call("send_head")
+        self.status = status
+        self.got += payload
+        if done:
+            self.over.set()
+
+    def send_body(self, payload: bytes) -> None:
+        self._call("send_body")
+        self.got += payload
+
+    def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
+        self._call("send_end")
+        self.over.set()
+
+    def reset(self) -> None:
+        self.over.set()
+        self._call("reset")
+
+
+class Rig:
+    """Data paths of c1 and c2, which may open one connection to each host and peer, and two apps
+    of one host program: c1 owns `here`, c2 owns `there`.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
+        for sock in self._sockets:
+            # A gateway's loop does so. Without it each answer in pieces takes 40 ms.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        ports = [sock.getsockname()[1] for sock in self._sockets]
+        ids = ("c1", "c2")
+        urls = [f"http://127.0.0.1:{port}" for port in ports]
+        clusters = parse(list_text(*map(entry, ids, urls)))
+        owned = {clusters.owner(f"app-{n}"): f"app-{n}" for n in range(20)}
+        self.here, self.there = owned["c1"], owned["c2"]
+        self.paths = [
+            self._path(one, folder, sock) for one, sock in zip(ids, self._sockets, strict=True)
+        ]
+        for own, traffic in zip(ids, self.paths, strict=True):
+            keys = {one: (cluster_key(one).public_key,) for one in ids if one != own}
+            traffic.follow_clusters(ClusterView(Mode.FRESH, own, clusters, keys))
+        self.traffic = self.paths[0]
+
+    @staticmethod
+    def _path(cluster: str, folder: Path, sock: socket.socket) -> LocalDataPlane:
+        seed = seed_file(folder / f"{cluster}.seed", f"cluster {cluster}")
+        settings = Settings.model_validate(
+            {
+                "cluster": cluster,
+                "base_domains": ["apps.test"],
+                "host_networks": ["127.0.0.0/8"],
+                "bus": {"servers": ["nats://127.0.0.1:1"]},
+                "trust": {"mode": "first-use"},
+                "state": {"bucket": ""},
+                "identity": {"seed_file": str(seed)},
+                "upstream": {"verify": "periodic", "connections_per_host": 1},
+                "log": {"access": "off"},
+            }
+        )
+        listeners = [ListeningSocket(HTTP, "", sock)]
+        return LocalDataPlane(settings, listeners, frozenset(), None, lambda _: None, lambda: None)
+
+    async def start(self, port: int) -> None:
+        """Serve with the host program at this port."""
+        host = HostUpdate(
+            host_id="h",
+            address=f"http://127.0.0.1:{port}",
+            key=identity_of("any").public_key,
+            apps=(self.here, self.there),
+            weight=100,
+            routed=True,
+        )
+        for traffic in self.paths:
+            traffic.start()
+            traffic.apply([host], ())
+            await traffic.accept()
+
+    async def stop(self) -> None:
+        for traffic in self.paths:
+            await traffic.stop()
+        for sock in self._sockets:
+            sock.close()
+
+
+class Host(asyncio.Protocol):
+    """Answers in two parts, so slowly that others wait for the connection."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        assert data.endswith(b"\r\n\r\n")
+        loop = asyncio.get_running_loop()
+        for number, part in enumerate(ANSWER, 1):
+            loop.call_later(number / 1000, self._transport.write, part)
+
+
+@pytest.fixture
+async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+    # It would set this process's garbage collector for a gateway's sake.
+    monkeypatch.setattr("smartgw.memory.keep_for_traffic", lambda: None)
+    made = Rig(tmp_path)
+    server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
+    await made.start(server.sockets[0].getsockname()[1])
+    yield made
+    await made.stop()
+    await stop_listening(server)
+
+
+@pytest.mark.parametrize("app", ["here", "there"])
+@pytest.mark.parametrize(
+    "raises",
+    [
+        *("forwarding", "caller_scheme", "head", "await_head"),
+        *("send_head", "send_body", "send_end", "reset"),
+    ],
+)
+async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> None:
+    """3.6: whatever one request raises, and whenever, the others on the same connection get their
+    answers, and nothing stays taken: no connection, no place of the app, no count.
+    """
+    app = getattr(rig, app)
+    clients = [Client(rig.traffic, app, raises if n % 3 else "").begin() for n in range(60)]
+    async with asyncio.timeout(PATIENCE):
+        for client in clients:
+            await client.over.wait()
+    good = clients[::3]
+    assert [(client.status, client.got) for client in good] == [(200, b"first")] * len(good)
+    assert all(client.exchange.over for client in clients)
+    # With one connection to each, one that was lost would leave nobody an answer.
+    last = [Client(rig.traffic, app).begin() for _ in range(5)]
+    async with asyncio.timeout(PATIENCE):
+        for client in last:
+            await client.over.wait()
+    assert [client.status for client in last] == [200] * 5
+    path = rig.traffic._proxy
+    assert (path.counters.in_flight, path.filters._by_app) == (0, {})
+    assert all(c.exchange.link is None or not c.exchange.link.outstanding for c in clients)
+
+
+async def test_who_fails_is_told(rig: Rig) -> None:
+    """3.6, 3.10: an error of ours is an answer of ours, with its reason, counted and logged."""
+    told: list[str] = []
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(lambda _, context: told.append(str(context["exception"])))
+    clients = [Client(rig.traffic, rig.there, "head").begin() for _ in range(3)]
+    async with asyncio.timeout(PATIENCE):
+        for client in clients:
+            await client.over.wait()
+    loop.set_exception_handler(None)
+    assert [client.status for client in clients] == [502] * 3
+    assert all(b'"internal_error"' in client.got for client in clients)
+    assert rig.traffic.counters.own_errors[Reason.INTERNAL_ERROR] == 3
+    assert len(told) == 3
+    assert "'nobody'" in told[0]
+    # The peer that they would have gone to is not to blame.
+    assert rig.traffic._proxy.router.failover.aside() == ()

@@ -1,0 +1,201 @@
+"""tls_client.py, against servers of the standard library (contract 2.5, 4.5, 15.9)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smartgw.config.load import Settings
+from smartgw.rules.document import UpstreamUrl
+from smartgw.telemetry.counters import Counters
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.dialler import ConnectFailed, Dialler
+from smartgw.transport.upstream.tls_client import TlsClient
+from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.writer import FlushQueue
+from tests.support.servers import PATIENCE
+from tests.support.tls import trusting, write_certificate
+
+NAME = "a.smart-app.test"
+Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+class Above(asyncio.Protocol):
+    """Notes what it is told."""
+
+    def __init__(self) -> None:
+        self.made = False
+        self.received = bytearray()
+        self.largest = 0
+        self.lost = asyncio.Event()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.made = True
+
+    def data_received(self, data: bytes) -> None:
+        self.received += data
+        self.largest = max(self.largest, len(data))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.lost.set()
+
+
+@pytest.fixture
+def context(tmp_path: Path) -> ssl.SSLContext:
+    """That of a server for `NAME`."""
+    files = write_certificate(tmp_path)
+    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    made.load_cert_chain(files["certificate"], files["key"])
+    return made
+
+
+async def listening(serve: Serve, context: ssl.SSLContext | None) -> asyncio.Server:
+    """Start a server that speaks TLS if it has a context."""
+
+    async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            await serve(reader, writer)
+
+    return await asyncio.start_server(once, "127.0.0.1", 0, ssl=context)
+
+
+@contextlib.asynccontextmanager
+async def dialled(
+    serve: Serve, context: ssl.SSLContext | None, name: str = NAME
+) -> AsyncIterator[tuple[TlsClient, Above]]:
+    """Connect to a new server."""
+    loop, above = asyncio.get_running_loop(), Above()
+    server = await listening(serve, context)
+    async with server, asyncio.timeout(PATIENCE):
+        client = TlsClient(loop, FlushQueue(loop), trusting(), name, above)
+        socket, _ = await loop.create_connection(lambda: client, *server.sockets[0].getsockname())
+        with contextlib.closing(socket):
+            yield client, above
+
+
+def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], bytes]) -> Serve:
+    """A server of TLS 1.2. What `follow` writes and returns leaves with its last message."""
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = context.wrap_bio(incoming, outgoing, server_side=True)
+        while tls.version() is None:
+            writer.write(outgoing.read())
+            incoming.write(await reader.read(65_536))
+            with contextlib.suppress(ssl.SSLWantReadError):
+                tls.do_handshake()
+        raw = follow(tls)
+        writer.write(outgoing.read() + raw)
+
+    return serve
+
+
+async def test_tiny_records_behind_the_handshake_take_turns(context: ssl.SSLContext) -> None:
+    """3.11: as later ones do, or each new connection would hold the event loop."""
+
+    def tiny(tls: ssl.SSLObject) -> bytes:
+        for _ in range(2_000):
+            tls.write(b"x")
+        return b""
+
+    async with dialled(with_handshake(context, tiny), None) as (_, above):
+        await above.lost.wait()
+    assert above.largest < len(above.received) == 2_000
+
+
+async def refusal(serve: Serve, pinned: bytes | None) -> str:
+    """Dial a server as an address of rules. Return why that has failed."""
+    loop = asyncio.get_running_loop()
+    settings = Settings.model_validate(
+        {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
+    )
+    dialler = Dialler(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda: None)
+    handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
+    dialler.handler = handler
+    async with await listening(serve, None) as server:
+        url = UpstreamUrl(True, "127.0.0.1", server.sockets[0].getsockname()[1])
+        try:
+            await dialler.dial_url(url, pinned)
+        except ConnectFailed as failed:
+            return failed.verdict.detail
+    raise AssertionError("it has connected")
+
+
+async def test_a_pinned_key_of_a_broken_connection(context: ssl.SSLContext) -> None:
+    """15.9: OpenSSL shows no certificate after a bad record. That is a refusal, and no crash."""
+    serve = with_handshake(context, lambda _: b"\x17\x03\x03\x00\x20" + bytes(32))
+    assert "pinned" in await refusal(serve, bytes(32))
+
+
+async def test_a_failed_handshake_leaves_no_cycle() -> None:
+    """3.11: each request may dial anew, and the collector comes seldom."""
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65_536)
+        writer.write(b"HTTP/1.1 400 Bad\r\n\r\n")
+
+    def clients() -> int:
+        return sum(type(one) is TlsClient for one in gc.get_objects())
+
+    gc.disable()
+    try:
+        before = clients()
+        assert "TLS" in await refusal(refuse, bytes(32))
+        async with asyncio.timeout(PATIENCE):
+            while clients() > before:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+    finally:
+        gc.enable()
+
+
+async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
+    """2.5: whole and in order, and the end comes after the last byte."""
+    sent = os.urandom(3_000_000)
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(await reader.readexactly(len(sent)))
+        await writer.drain()
+
+    async with dialled(echo, context) as (client, above):
+        assert await client.outcome is None
+        client.write(sent[:100])
+        client.write(sent[100:])
+        await above.lost.wait()
+    assert above.received == sent
+
+
+@pytest.mark.parametrize(
+    ("said", "error"), [(b"", ConnectionResetError), (b"HTTP/1.1 400 Bad\r\n\r\n", ssl.SSLError)]
+)
+async def test_a_server_without_tls(said: bytes, error: type[OSError]) -> None:
+    """2.5: the protocol above hears nothing of a connection whose handshake has failed."""
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65_536)
+        writer.write(said)
+
+    async with dialled(refuse, None) as (client, above):
+        assert isinstance(await client.outcome, error)
+    assert not above.made
+    assert not above.received
+
+
+async def test_a_certificate_for_another_name(context: ssl.SSLContext) -> None:
+    """2.5: the name counts that was asked for, not the address that was dialled."""
+
+    async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        raise AssertionError("the handshake has succeeded")
+
+    async with dialled(nothing, context, "other.test") as (client, above):
+        assert isinstance(await client.outcome, ssl.SSLCertVerificationError)
+    assert not above.made

@@ -1,0 +1,75 @@
+"""15.9, 15.10: which addresses that are no hosts' are dialled, and when they get requests."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smartgw.config.load import Settings
+from smartgw.rules.document import UpstreamUrl
+from smartgw.telemetry.counters import Counters
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.dialler import ConnectFailed
+from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.url_health import UrlHealth
+from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.resolver import CachingResolver
+from tests.support.tcp_servers import stop_listening
+
+
+def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
+    """15.10: a response between them begins the count anew, and so does the end of the time."""
+    health = UrlHealth()
+    assert [health.failed(1.0, 10.0) for _ in range(4)] == [False] * 4
+    health.answered()
+    assert [health.failed(2.0, 10.0) for _ in range(5)] == [False] * 4 + [True]
+    assert [health.is_out(now) for now in (2.0, 11.9, 12.0)] == [True, True, False]
+    assert not health.failed(12.0, 10.0)
+    assert not health.is_out(12.0)
+
+
+def test_checks_count_in_a_row() -> None:
+    """15.10: out after two failures, back after two successes."""
+    health = UrlHealth()
+    results = [True, False, True, False, False, True, False, True, True]
+    states = []
+    for good in results:
+        health.checked(good)
+        states.append(health.is_out(0.0))
+    assert states == [False, False, False, False, True, True, True, True, False]
+
+
+SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
+
+
+async def test_only_judged_addresses_of_a_name_are_dialled() -> None:
+    """15.9, 2.5: a name leads only to those that may be dialled, also if its addresses change
+    between the check and the dial.
+    """
+    loop = asyncio.get_running_loop()
+    met: asyncio.Queue[str] = asyncio.Queue()
+
+    async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        met.put_nowait(writer.get_extra_info("sockname")[0])
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    url = UpstreamUrl(False, "far.test", server.sockets[0].getsockname()[1])
+    pools = Pools(Settings.model_validate(SETTINGS), loop, Deadlines(loop, 1.0), Bounds(), print)
+    handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
+    pools.handler = handler
+    answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]
+    pools.dialler.hosts = CachingResolver(2, lambda _: answers.pop(0))
+    (await pools.dialler.dial_url(url, None)).close()
+    assert await met.get() == "127.0.0.1"
+    assert len(answers) == 1
+    pools.dialler.hosts = CachingResolver(2, lambda _: ("169.254.169.254",))
+    with pytest.raises(ConnectFailed, match="not inside host_networks"):
+        await pools.dialler.dial_url(url, None)
+    assert met.empty()
+    await stop_listening(server)
+    await server.wait_closed()

@@ -1,0 +1,24 @@
+"""What holds for the tests of the shared state."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.support.servers import PATIENCE, Nats
+from tests.support.state_stores import Gateways
+
+
+@pytest.fixture(autouse=True)
+def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a write take as long as everything else here: the suite may share two cores."""
+    monkeypatch.setattr("smartgw.state.store.LONGEST", PATIENCE)
+
+
+@pytest.fixture
+async def gateways() -> AsyncIterator[Gateways]:
+    async with Nats(jetstream=True) as server:
+        gateways = Gateways(server)
+        try:
+            yield gateways
+        finally:
+            await gateways.stop()

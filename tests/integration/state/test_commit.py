@@ -1,0 +1,141 @@
+"""Changes of many records in a real bucket (contract 16.2)."""
+
+import asyncio
+import json
+
+import pytest
+
+from smartgw.state import jetstream
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.records import App, Record, app_key, key_of, register
+from smartgw.state.rule_records import RulesHead
+from smartgw.state.zone_records import MOST_CONTENT
+from tests.support.jetstream_api import back_up, put_back
+from tests.support.state_stores import BUCKET, Gateways, OneGateway, until
+
+
+def change_of(*records: Record) -> StateChange:
+    return {key_of(record): record for record in records}
+
+
+def limited(count: int, limit: int) -> StateChange:
+    return change_of(*(register(app_id=f"app-{number}", limit=limit) for number in range(count)))
+
+
+def watch_limits(gateway: OneGateway) -> list[list[int | None]]:
+    """Return a list that gets the limits of all apps in each state of a gateway."""
+    seen: list[list[int | None]] = []
+    gateway.follow = lambda desired, _: seen.append([app.limit for app in desired.all_of(App)])
+    return seen
+
+
+async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
+    """16.2: with two writers, and while the whole bucket is read again and again."""
+    writers = await gateways.add(), await gateways.add()
+    seen = watch_limits(await gateways.add(reconcile=0.01))
+
+    def one_more(desired: Desired) -> StateChange:
+        return limited(150, 1 + max((app.limit or 0 for app in desired.all_of(App)), default=0))
+
+    for _ in range(4):
+        await asyncio.gather(*(writer.store.commit(one_more) for writer in writers))
+    await gateways.agree()
+    assert all(limits == [limits[0]] * 150 for limits in seen)
+    assert seen[-1][0] == 8, "no change was planned by an outdated state"
+
+
+async def test_the_largest_change(gateways: Gateways) -> None:
+    """16.2: 1,000 records and 8 MiB are stored, 1,001 are not, and the same again is no change."""
+    store = (await gateways.add()).store
+    large = change_of(*(RulesHead(f"app-{n}", b"x" * MOST_CONTENT) for n in range(200)))
+    with pytest.raises(ChangeRefused, match="1,001"):
+        await store.commit(lambda _: {**limited(801, 1), **large})
+    first = await store.commit(lambda _: {**limited(800, 1), **large})
+    again = await store.commit(lambda _: {**limited(800, 1), **large})
+    assert (first.generation, again.generation, again.change) == (1000, 1000, {})
+
+
+async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
+    """16.2: new apps need the bucket unchanged for longer than the others pause."""
+    one, other = (await gateways.add()).store, (await gateways.add()).store
+    change, plans = limited(500, 1), []
+
+    def plan(desired: Desired) -> StateChange:
+        plans.append(desired.revision)
+        return change
+
+    async def stream(app_id: str) -> None:
+        while not committing.done():
+            await other.write(register(app_id=app_id, limit=other.desired.revision + 1))
+
+    committing = asyncio.create_task(one.commit(plan))
+    await asyncio.gather(committing, *map(stream, "abcd"))
+    assert len(plans) <= 8
+
+
+async def test_names_move_within_a_change(gateways: Gateways) -> None:
+    """16.2, 3.3: two apps swap their labels; they cannot both have one."""
+    store = (await gateways.add()).store
+
+    async def label(of_a: str, of_b: str) -> None:
+        apps = register(app_id="a", label=of_a), register(app_id="b", label=of_b)
+        await store.commit(lambda _: change_of(*apps))
+
+    await label("live", "next")
+    await label("next", "live")
+    for labels in (("x", "x"), ("live", "live")):
+        with pytest.raises(NameTaken):
+            await label(*labels)
+    assert (store.desired.holder("live"), store.desired.contested) == ("b", 0)
+
+
+async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:
+    """16.2: the first change of many records allows batches."""
+    subject, question = jetstream.create_question(BUCKET, 1)
+    await gateways.ask(subject, {**json.loads(question), "allow_atomic": False})
+    store = (await gateways.add()).store
+    assert (await store.commit(lambda _: limited(3, 1))).generation == 3
+
+
+async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
+    """16.17: also of a deletion, and whatever the note says."""
+    store = (await gateways.add()).store
+    await store.commit(lambda _: limited(2, 1))
+    note = "ü\r\nKV-Operation: DEL"
+    AUTHORSHIP.set(Authorship("ann", "r1", "eu/gw", note))
+    await store.commit(lambda _: {app_key("app-1"): None, **limited(1, 2)})
+    first, last = await store.past(3), await store.past(4)
+    assert first is not None
+    assert last is not None
+    assert (first.value, first.replaces, first.last) == (None, 2, False)
+    assert (last.place, last.by) == (2, Authorship("ann", "r1", "eu/gw", note))
+    assert await store.past(5) is None
+
+
+async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
+    """16: a generation only rises, and is the same at all gateways."""
+    one, other = (await gateways.add()).store, (await gateways.add()).store
+    await one.commit(lambda _: limited(2, 1))
+    backup = await back_up(await gateways.client(), BUCKET)
+    await one.commit(lambda _: limited(2, 2))
+    await gateways.agree()
+    await put_back(await gateways.client(), BUCKET, backup)
+    await until(lambda: one.desired.revision == other.desired.revision == 2)
+    assert one.desired.generation == other.desired.generation > 4
+
+
+async def test_a_deleted_record_does_not_return(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """7.5: not even when the bucket forgets the deletion."""
+    monkeypatch.setattr(jetstream, "MARKER_SECONDS", 1)
+    store = (await gateways.add()).store
+    await store.write(register(app_id="a"))
+    await gateways.put("tokens.eu.t", b"{}")
+    for key in (app_key("a"), "tokens.eu.t"):
+        await store.delete(key)
+    while await store.past(4) is not None:  # noqa: ASYNC110 - an expiry has no event
+        await asyncio.sleep(0.1)
+    later = (await gateways.add()).store.desired
+    assert ([*later.records], later.generation) == ([], 4)

@@ -1,0 +1,204 @@
+"""Claims of domains in the shared state: their form, who holds a name, what is routed by them."""
+
+import dataclasses
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.domains.life import ClaimState
+from smartgw.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.processes.messages import parted, registered_messages
+from smartgw.routing.snapshot import Snapshot
+from smartgw.routing.table import RoutingTable, domain_id
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.domain_records import MAX_SEEN, DomainClaim, Look, domain_key
+from smartgw.state.durable import NameTaken
+from smartgw.state.records import (
+    Record,
+    Unreadable,
+    app_key,
+    decode,
+    encode,
+    key_of,
+    register,
+    subject_of,
+)
+from tests.support.servers import Nats
+from tests.support.state_stores import Gateways
+
+TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
+SHOP = DomainClaim("shop.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, 5.0, 5.0)
+
+
+def claim(domain: str, app_id: str, state: ClaimState = ClaimState.ACTIVE) -> DomainClaim:
+    """A claim of an app."""
+    return dataclasses.replace(SHOP, domain=domain, app_id=app_id, state=state)
+
+
+findings = st.builds(
+    ProofFinding,
+    st.sampled_from(ProofVerdict),
+    st.none() | st.sampled_from(ProofFault),
+    st.text(st.characters(codec="utf-8"), max_size=MAX_SEEN),
+)
+claims = st.builds(
+    DomainClaim,
+    st.sampled_from(["shop.example.com", "*.example.com", "xn--bcher-kva.example"]),
+    st.sampled_from(["shop", "an app", "\u00e4"]),
+    st.sampled_from(["", TOKEN]),
+    st.sampled_from(ClaimState),
+    st.booleans(),
+    st.floats(0, 4e9),
+    st.floats(0, 4e9),
+    st.none() | st.sampled_from(DomainProof),
+    st.sampled_from(["", "example.com"]),
+    st.dictionaries(
+        st.sampled_from(["eu-1", "us-1"]),
+        st.builds(Look, st.floats(0, 4e9), st.sampled_from(DomainProof), findings),
+    ).map(lambda looks: tuple(sorted(looks.items()))),
+)
+
+
+@given(claims)
+def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
+    """7.5: all gateways read a claim alike."""
+    assert decode(key_of(record), encode(record)) == record
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"domain": "Shop.example.com"},
+        {"domain": "com"},
+        {"token": "SHORT"},
+        {"state": "served"},
+        {"mapped": 1},
+        {"since": -1},
+        {"asked": "now"},
+        {"proof": "http"},
+        {"looks": []},
+        {"looks": {"eu-1": {}}},
+        {"looks": {"eu.1": None}},
+        {"more": 1},
+    ],
+)
+def test_what_is_no_claim_is_left_alone(change: dict[str, object]) -> None:
+    """7.5: a record in another form is not read in part."""
+    members = json.loads(encode(SHOP)) | change
+    with pytest.raises(Unreadable):
+        decode(key_of(SHOP), json.dumps(members).encode())
+
+
+def test_people_are_told_which_domain() -> None:
+    """Control plane: a line about a record names what it is of."""
+    assert subject_of(domain_key("shop.example.com", "shop")) == "domain shop.example.com"
+
+
+class Routed:
+    """A table that is told of each change as a worker is."""
+
+    def __init__(self) -> None:
+        self.desired = Desired()
+        self.table = RoutingTable(["smart-app.test"], ["api.example.com"])
+        self.revision = 0
+
+    def write(self, record: Record | str) -> Snapshot:
+        """Store a record, or delete the one under a key; returns the table after it."""
+        self.revision += 1
+        key, value = (record, None) if isinstance(record, str) else (key_of(record), encode(record))
+        draft = Draft(self.desired)
+        draft.take(KeyValueEntry(key, value, self.revision, 1.0))
+        self.desired, difference = draft.done(self.revision, "b")
+        for message in registered_messages(difference.apps, self.desired):
+            if message["type"] == "registered":
+                self.table.register(*parted(message["changes"]))
+        return self.table.publish()
+
+    def app(self, hostname: str) -> str | None:
+        """Who is served a hostname."""
+        route = self.table.snapshot.lookup(hostname.encode())
+        return None if route is None else route.app_id
+
+
+def test_a_domain_is_served_while_its_claim_is_active() -> None:
+    """7.1, 7.4: `active` and `failing` are served, no other state is."""
+    routed = Routed()
+    routed.write(register(app_id="shop"))
+    for state in ClaimState:
+        routed.write(claim("shop.example.com", "shop", state))
+        served = state in (ClaimState.ACTIVE, ClaimState.FAILING)
+        assert routed.app("shop.example.com") == ("shop" if served else None), state
+        assert routed.desired.holder("shop.example.com") == ("shop" if served else None)
+    routed.write(SHOP)
+    assert routed.desired.whole().apps == {"shop", domain_id("shop.example.com")}
+    routed.write(app_key("shop"))
+    assert routed.app("shop.example.com") is None
+    routed.write(register(app_id="shop"))
+    routed.write(key_of(SHOP))
+    assert routed.app("shop.example.com") is None
+
+
+def test_a_wildcard_is_served_below_its_exact_names() -> None:
+    """7.2: `*.` stands for one more label, where nobody has that name itself."""
+    routed = Routed()
+    for app_id in ("shop", "blog"):
+        routed.write(register(app_id=app_id))
+    routed.write(claim("*.example.com", "shop"))
+    routed.write(claim("blog.example.com", "blog"))
+    assert routed.app("any.example.com") == "shop"
+    assert routed.app("blog.example.com") == "blog"
+    assert routed.app("example.com") is None
+    assert routed.app("a.b.example.com") is None
+    routed.write(key_of(claim("blog.example.com", "blog")))
+    assert routed.app("blog.example.com") == "shop"
+
+
+def test_a_base_domain_is_no_name_of_a_wildcard() -> None:
+    """3.3: the gateways' own names beat every app's."""
+    table = RoutingTable(["apps.example.com"], [])
+    routed = Routed()
+    routed.table = table
+    routed.write(register(app_id="shop"))
+    routed.write(claim("*.example.com", "shop"))
+    assert routed.app("apps.example.com") is None
+    assert routed.app("www.example.com") == "shop"
+
+
+def test_a_domain_goes_from_one_app_to_another() -> None:
+    """7.8: who had it has it no more, in whatever order a gateway hears of the two."""
+    routed = Routed()
+    for app_id in ("one", "two"):
+        routed.write(register(app_id=app_id))
+    routed.write(claim("shop.example.com", "one"))
+    routed.write(claim("shop.example.com", "two"))
+    assert routed.app("shop.example.com") == "one"
+    assert routed.desired.contested == 1
+    routed.write(claim("shop.example.com", "one", ClaimState.RELEASED))
+    assert routed.app("shop.example.com") == "two"
+    assert routed.desired.contested == 0
+
+
+async def test_a_name_has_one_holder_whoever_asked() -> None:
+    """7.8: domains and apps' hostnames are names of one table."""
+    async with Nats(jetstream=True) as server:
+        gateways = Gateways(server)
+        try:
+            one, other = await gateways.add(), await gateways.add()
+            await one.store.write(register(app_id="old", hostnames=["shop.example.com"]))
+            await other.store.write(claim("shop.example.com", "shop", ClaimState.PENDING))
+            with pytest.raises(NameTaken) as refused:
+                await other.store.write(SHOP)
+            assert refused.value.holder == "old"
+            await one.store.write(register(app_id="old"))
+            await other.store.write(SHOP)
+            for taken in (
+                register(app_id="old", hostnames=["shop.example.com"]),
+                claim("shop.example.com", "old"),
+            ):
+                with pytest.raises(NameTaken) as refused:
+                    await one.store.write(taken)
+                assert refused.value.holder == "shop"
+        finally:
+            await gateways.stop()

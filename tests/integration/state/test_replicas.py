@@ -1,0 +1,147 @@
+"""The durable state on three nats-servers, of which one may fail at a time."""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Sequence
+
+import pytest
+
+from smartgw.state import jetstream
+from smartgw.state.durable import Conflict, NameTaken, StateUnavailable
+from smartgw.state.records import app_key, register
+from tests.support.state_stores import BUCKET, Gateways, NatsCluster, OneGateway, until
+
+
+@pytest.fixture
+async def gateways() -> AsyncIterator[Gateways]:
+    """Three gateways, each of which prefers a server of its own."""
+    cluster = NatsCluster()
+    gateways = Gateways(cluster.all[0])
+    try:
+        await cluster.start()
+        for number in range(3):
+            servers = cluster.servers[number:] + cluster.servers[:number]
+            await gateways.add(servers=servers, replicas=3, cluster=cluster)
+        yield gateways
+    finally:
+        await gateways.stop()
+        cluster.stop()
+
+
+def servers_of(gateways: Gateways) -> NatsCluster:
+    cluster = gateways.all[0].cluster
+    assert cluster is not None
+    return cluster
+
+
+class Writer:
+    """Writes one app after the other; `stored`: what was acknowledged, by app id the limit."""
+
+    def __init__(self, gateway: OneGateway, name: str) -> None:
+        self.stored: dict[str, int] = {}
+        self.count = 0
+        self._gateway, self._name = gateway, name
+        self._task = asyncio.create_task(self._write())
+
+    async def _write(self) -> None:
+        for number in itertools.count(1):
+            app_id = f"{self._name}-{number % 50}"
+            try:
+                await self._gateway.store.write(register(app_id=app_id, limit=number))
+            except StateUnavailable:
+                await asyncio.sleep(0.05)
+            else:
+                self.stored[app_id] = number
+                self.count += 1
+
+    async def stop(self) -> None:
+        """End it in the middle of a write."""
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+
+async def written(writers: Sequence[Writer]) -> None:
+    """Wait until a good deal more was written."""
+    enough = sum(writer.count for writer in writers) + 100
+    await until(lambda: sum(writer.count for writer in writers) >= enough)
+
+
+async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
+    """Control plane: after a restart of every bus node one by one nothing is lost; what cannot be
+    stored is refused.
+    """
+    cluster = servers_of(gateways)
+    info = await gateways.ask(jetstream.bucket_question(BUCKET))
+    assert info["config"]["num_replicas"] == 3
+    writers = [Writer(gateway, f"app{number}") for number, gateway in enumerate(gateways.all)]
+    for server in cluster.all:
+        await written(writers)
+        server.kill()
+        await written(writers)
+        await server.start_async()
+        await until(lambda: all(gateway.store.live for gateway in gateways.all))
+    for writer in writers:
+        await writer.stop()
+    stored = {app_id: limit for writer in writers for app_id, limit in writer.stored.items()}
+    await gateways.agree()
+    desired = gateways.all[0].store.desired
+    for app_id, limit in stored.items():
+        app = desired.app(app_id)
+        assert app is not None
+        # A write that was refused as unavailable may have been stored all the same, after it.
+        assert app.limit is not None
+        assert app.limit >= limit
+
+
+async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
+    """5: one label, one app, with gateways on different servers of the bus."""
+    writes = [
+        gateways.all[n % 3].store.write(register(app_id=f"app-{n}", label=f"label-{n % 10}"))
+        for n in range(90)
+    ]
+    results = await asyncio.gather(*writes, return_exceptions=True)
+    assert sum(isinstance(result, NameTaken) for result in results) == 80
+    await gateways.agree()
+    assert gateways.all[0].store.desired.contested == 0
+
+
+async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways) -> None:
+    """Control plane: each of many conflicting writes is applied in full or refused as a conflict,
+    also while the write before it is still on its way from one NATS server to the others.
+    """
+
+    async def change(number: int) -> None:
+        store, app_id = gateways.all[number % 3].store, f"app-{number % 2}"
+        for turn in range(10):
+            if (number + turn) % 3:
+                await store.write(register(app_id=app_id, limit=number + 1))
+            else:
+                await store.delete(app_key(app_id))
+
+    results = await asyncio.gather(*map(change, range(12)), return_exceptions=True)
+    assert [result for result in results if result is not None] == []
+    await gateways.agree()
+
+
+async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None:
+    """Control plane: a write that cannot be stored is refused with 503, never half done."""
+    cluster = servers_of(gateways)
+    gateway = gateways.all[0]
+    first = await gateway.store.write(register(app_id="shop"))
+    for server in cluster.all[1:]:
+        server.kill()
+    with pytest.raises(StateUnavailable):
+        await gateway.store.write(register(app_id="shop", limit=5), first.revision)
+    assert gateway.store.desired.app("shop") is not None
+    assert list(gateway.store.faults())
+    for server in cluster.all[1:]:
+        await server.start_async()
+    await until(lambda: all(one.store.live for one in gateways.all))
+    await gateways.agree()
+    stored = gateway.store.desired.stored(app_key("shop"))
+    assert stored is not None
+    # Refused is refused, or it came later: then whoever asks again is told.
+    if stored.revision != first.revision:
+        with pytest.raises(Conflict) as refused:
+            await gateways.all[1].store.write(register(app_id="shop", limit=6), first.revision)
+        assert refused.value.revision == stored.revision

@@ -1,0 +1,107 @@
+"""14.22: what callers have used, by day, of all gateways together."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from datetime import timedelta
+
+import pytest
+
+from smartgw.config.load import Settings
+from smartgw.problems.counts import OTHER
+from smartgw.usage import book, ledger
+from smartgw.usage.book import MAX_DAYS, MAX_DOCUMENT, UsageBook, UsageSums, read_document
+from smartgw.usage.ledger import UsageLedger, today
+from smartgw_hosts.bus.client import Bus
+from tests.support.servers import Nats
+from tests.support.state_stores import until
+
+CALLS = {
+    ("chat", "key1", 200, False): [2, 90, 60, 0, 30],
+    ("chat", "key1", 429, True): [1, 0, 0, 0, 0],
+}
+SUMS = [2, 1, 90, 60, 0, 30]
+
+
+def settings(gateway: str) -> Settings:
+    """Return the settings of a gateway."""
+    required = {"cluster": "c1", "base_domains": ["a.example"], "host_networks": ["127.0.0.0/8"]}
+    return Settings.model_validate({**required, "gateway": gateway})
+
+
+def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """14.22: documents fit the bus, and hold all rows; what has no row of its own is added up."""
+    monkeypatch.setattr(book, "MAX_ROWS", 3_000)
+    made = UsageBook()
+    for number in range(3_100):
+        made.add("2027-01-31", {("chat", f"key{number}", 200, False): [1, 2, 3, 4, 5]})
+    documents = made.documents("2027-01-31")
+    assert len(documents) > 1
+    assert max(map(len, documents)) < MAX_DOCUMENT + 100
+    rows = dict(row for document in documents for row in read_document(document))
+    assert len(rows) == 3_001
+    assert rows["chat", "key7"] == [1, 0, 2, 3, 4, 5]
+    assert rows[OTHER, OTHER] == [100, 0, 200, 300, 400, 500]
+
+
+def test_documents_of_others_are_refused() -> None:
+    """14.22: what no gateway of this version has written is no usage."""
+    for wrong in ({"v": 2, "rows": []}, {"v": 1, "rows": [["chat", "key1", 1]]}, {}):
+        with pytest.raises(ValueError, match=r"version|form"):
+            list(read_document(json.dumps(wrong).encode()))
+
+
+async def test_gateways_add_up() -> None:
+    """14.22: each gateway tells the usage of all, and after a restart what it had before."""
+    with Nats(jetstream=True) as nats:
+        buses = [Bus([nats.url], name=name) for name in ("one", "two")]
+        one, two = (UsageLedger(settings(f"gw-{number}"), bus) for number, bus in enumerate(buses))
+        for bus in buses:
+            await bus.start()
+            await bus.wait_connected()
+        day = today()
+        assert await two.read(day, day) == {day.isoformat(): {}}
+        one.start()
+        one.add(CALLS)
+        await one.stop()
+        two.add(CALLS)
+        found = await two.read(day - timedelta(1), day)
+        assert found[day.isoformat()] == {("chat", "key1"): UsageSums(*[2 * n for n in SUMS])}
+        await asyncio.gather(*(bus.stop() for bus in buses))
+
+
+async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """14.22: a gateway forgets a day that it has written, and still tells it."""
+    with Nats(jetstream=True) as nats:
+        bus, day = Bus([nats.url], name="one"), today()
+        made = UsageLedger(settings("gw-1"), bus)
+        await bus.start()
+        await bus.wait_connected()
+        made.add(CALLS)
+        monkeypatch.setattr(ledger, "today", lambda: day + timedelta(1))
+        monkeypatch.setattr(ledger, "WRITE_SECONDS", 0.01)
+        made.start()
+        await until(lambda: not made._book.rows(day.isoformat()))
+        found = await made.read(day, day)
+        assert found[day.isoformat()] == {("chat", "key1"): UsageSums(*SUMS)}
+        await made.stop()
+        await bus.stop()
+
+
+def test_days_that_nobody_takes_are_few() -> None:
+    """14.22: without a shared state, the oldest day goes."""
+    made = UsageBook()
+    for number in range(MAX_DAYS + 1):
+        made.add(f"2027-{1 + number // 28:02}-{1 + number % 28:02}", CALLS)
+    assert not made.rows("2027-01-01")
+    assert len(made.changed) == MAX_DAYS
+
+
+async def test_a_gateway_alone() -> None:
+    """14.22: without a shared state, it is that of this gateway since its start."""
+    made = UsageLedger(settings("gw-1"), None)
+    made.add(CALLS)
+    assert await made.read(today(), today()) == {
+        today().isoformat(): {("chat", "key1"): UsageSums(*SUMS)}
+    }

@@ -1,0 +1,54 @@
+"""Fixtures that run `smartgw zones` against an in-process API."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.cli import main
+from smartgw.config.limits import RatesConfig
+from tests.support.api import issuer as issuing
+from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.server import serving
+from tests.support.api.zone_stores import with_zones
+
+
+@pytest.fixture
+async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[FakeGateway]:
+    """A gateway that keeps zones, with the rates of the test's parameter."""
+    store, dns = with_zones()
+    yield FakeGateway(durable=store, dns=dns, rates=getattr(request, "param", RatesConfig()))
+    await dns.stop()
+
+
+@pytest.fixture
+async def run(
+    gateway: FakeGateway,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> AsyncIterator[Callable[..., Any]]:
+    """Runs a command as a service; gives code, output and errors."""
+    for name in ("TOKEN", "TOKEN_FILE"):
+        monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
+    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    credentials.start()
+    async with serving(api.internal("localhost")) as address:
+        monkeypatch.setenv("SMARTGW_ENDPOINT", address)
+        monkeypatch.chdir(tmp_path)
+        (tmp_path / "service").write_text(issuing.token())
+        (tmp_path / "session").write_text(issuing.token("session"))
+
+        async def run(*words: str, token: str = "service") -> tuple[int, str, str]:
+            given = ("--token-file", str(tmp_path / token))
+            try:
+                code = await asyncio.to_thread(main, (words[0], *given, *words[1:]))
+            except SystemExit as end:
+                code = int(end.code or 0)
+            said = capsys.readouterr()
+            return code, said.out, said.err
+
+        yield run
+    await credentials.stop()

@@ -1,0 +1,202 @@
+"""`smartgw zones sign`, `roll`, `unsign` and `check` against the real API (8.9 to 8.11)."""
+
+import json
+import shlex
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.changes.verdicts import check_readable
+from smartgw.problems.report import DnsReport, GatewayReport
+from smartgw.state.desired import Draft, KeyValueEntry
+from smartgw.state.durable import ChangeRefused
+from smartgw.state.records import Unreadable, decode, encode, key_of
+from smartgw.state.vault import make_vault
+from smartgw.state.zone_records import head_key
+from smartgw.zones import upkeep
+from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dnssec.signing import DAY
+from tests.support.api.fakes import FakeGateway
+from tests.support.api.zone_stores import with_vault, with_zones
+from tests.support.dns.zones import wire
+from tests.support.state_stores import until
+
+Run = Callable[..., Any]
+
+CHILD = wire("a.z.")
+
+
+@pytest.fixture
+async def gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeGateway]:
+    monkeypatch.setattr(upkeep, "_TICK", 0.01)
+    store, dns = with_zones(with_vault(tmp_path))
+    yield FakeGateway(durable=store, dns=dns)
+    await dns.stop()
+
+
+@pytest.fixture
+async def zones(run: Run) -> Run:
+    """Runs `smartgw zones`, checks its code, and gives all output. `z` delegates the zone `a.z`."""
+
+    async def zones(line: str, code: int = 0) -> str:
+        found, out, err = await run("zones", *shlex.split(line))
+        assert found == code, out + err
+        return " ".join((out + err).split())
+
+    for line in ("make z -n ns.z", "make a.z -n ns.z", "set z a NS ns.z."):
+        await zones(line)
+    return zones
+
+
+def problems(gateway: FakeGateway) -> dict[str, Any]:
+    return {fault.id: fault.facts for fault in gateway.dns.faults()}
+
+
+async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -> None:
+    """8.10: the gateway sets, replaces and removes the DS, each at its time."""
+    keys, clock = gateway.dns.keys, [time.time()]
+    keys.wall = lambda: clock[0]
+
+    async def reach(state: str | None) -> None:
+        def there() -> bool:
+            clock[0] += 600
+            signing = keys.signing(CHILD)
+            return (signing and signing.state) == state
+
+        await until(there)
+
+    assert "next: The gateways set the DS" in await zones("sign a.z")
+    assert await zones("show z --type DS") == "no such records"
+    await zones("export z -o parent")
+    await reach("anchored")
+    assert "is so already" in await zones("import parent")
+    assert "none has begun" in await zones("roll a.z --force", 1)
+    assert "anchored" in await zones("list")
+    for line in ("unsign a.z", "delete a.z", "delete a.z --dry-run"):
+        assert "--when-safe" in await zones(line, 1)
+    new = json.loads(await zones("roll a.z --json"))["keys"][1]
+    assert "has not ended" in await zones("roll a.z", 1)
+    await reach("anchored")
+    assert await zones("show z --type DS") == f"a.z. 300 DS {new['ds']}"
+    await zones("delete z a DS")
+    await until(lambda: not keys.lacks_ds(CHILD))
+    assert f"this gateway {new['key_tag']} ok" in await zones("check a.z", 1)
+    await zones("unsign a.z --when-safe")
+    assert "CDS 0 0 0 00" in await zones("export a.z --signed")
+    await reach(None)
+    assert await zones("show z --type DS") == "no such records"
+
+
+async def test_a_registrar_gets_the_ds_in_time(
+    zones: Run, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """8.10: a warning stands above the DS until it may be set."""
+
+    async def without_ds(origin: bytes) -> dict[str, DnsAnswer]:
+        return {"ns.parent": DnsAnswer()}
+
+    monkeypatch.setattr(gateway.dns.keys.survey, "parent", without_ds)
+    assert "z. IN DS" in (await zones("sign z")).partition("Do NOT")[2]
+    await zones("sign z --force")
+    await until(lambda: getattr(gateway.dns.keys.signing(wire("z.")), "wanted", None))
+    shown = await zones("sign z")
+    assert "at the registrar now" in shown
+    assert "Do NOT" not in shown
+    assert "may still publish" in await zones("unsign z", 1)
+
+
+async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
+    """8.11: nor a zone of ours below it. An import keeps the keys."""
+    await zones("make b.a.z -n ns.z")
+    assert "zones set a.z. b.a.z. NS ns.z." in await zones("sign a.z", 1)
+    await zones("set a.z. b.a.z. NS ns.z.")
+    await zones("sign a.z --force")
+    for line in ("delete a.z b NS", "make c.a.z -n ns.z"):
+        assert "has to delegate" in await zones(line, 1)
+    assert "too long" in await zones("set a.z x TXT x --ttl 9999999 --dry-run", 1)
+    await zones("export a.z --signed -o signed")
+    assert "remove them" in await zones("import signed", 1)
+    await zones("export a.z -o plain")
+    await zones("set a.z x TXT x")
+    await zones("import plain")
+    assert "RRSIG" in await zones("export a.z --signed")
+    await zones("delete a.z --force")
+    assert await zones("show z --type DS") == "no such records"
+
+
+async def test_a_ds_cannot_be_written_before_its_time(zones: Run) -> None:
+    """8.10, 8.11: resolvers that have the child's unsigned answers would reject them."""
+    await zones("sign z")
+    ds = json.loads(await zones("sign a.z --json"))["keys"][0]["ds"]
+    assert "the gateways set it" in await zones(f"set z a DS '{ds}'", 1)
+
+
+async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gateway: Any) -> None:
+    """8.11: the former one stays, the status says why, and `--force` leads out."""
+    await zones("sign a.z")
+    await gateway.dns.release()
+    head = gateway.dns.store.head(CHILD)
+    assert decode(key_of(head), encode(head)) == head
+    assert b"PRIVATE" not in encode(head)
+    with pytest.raises(Unreadable):
+        decode(key_of(head), encode(head).replace(b'"ending":false', b'"ending":[]'))
+    wrong = replace(head.signing, keys=(replace(head.signing.keys[0], dnskey=bytes(68)),))
+    await gateway.dns.store.put_signing(CHILD, head.signing, wrong)
+    assert gateway.dns.zones.version(CHILD).zone.serial == head.serial
+    assert "does not belong" in problems(gateway)["zone_rejected"]["why"]
+    assert "is not signed" in await zones("unsign a.z --force")
+    assert problems(gateway) == {}
+
+
+async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
+    """8.10: the parent may have their DS."""
+    await zones("sign a.z")
+    await zones("export a.z -o child")
+    key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.durable
+    draft, revision = Draft(store.desired), store.desired.revision + 1
+    draft.take(KeyValueEntry(head_key(CHILD), b"garbage", revision, time.time()))
+    store.desired, _ = draft.done(revision, "b")
+    gateway.dns.follow(store.desired, [CHILD])
+    await zones("import child")
+    assert gateway.dns.keys.signing(CHILD).keys[0].dnskey == key.dnskey
+
+
+async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
+    """8.9: the status names the clock, and later the signatures that were not renewed."""
+    await zones("sign a.z")
+    gateway.durable.bus_time = time.time() - DAY
+    assert problems(gateway) == {"gateway_clock": {"minutes": 1_440, "side": "ahead of"}}
+    assert "set the clocks" in await zones("unsign a.z", 1)
+    gateway.dns.keys.wall = lambda: time.time() + 8 * DAY
+    assert problems(gateway)["signatures_expiring"]["zones"] == "a.z."
+
+
+async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -> None:
+    """8.9, 9.4: a key is sealed only so that all gateways can open it, in a rotation too."""
+
+    def other(*ids: str) -> list[GatewayReport]:
+        fixed: Any = {"version": "1", "revision": 1, "mode": "live", "leaving": False}
+        dns = DnsReport(vault_keys=ids)
+        return [GatewayReport(gateway="g", cluster="far", problems=(), dns=dns, **fixed)]
+
+    gateway.dns.hear(other("another"))
+    assert "far/g could not read" in await zones("sign a.z", 1)
+    gateway.dns.hear([])
+    unsigned = gateway.durable.desired
+    await zones("sign a.z")
+    head = gateway.dns.store.head(CHILD)
+    with pytest.raises(ChangeRefused, match="too old"):
+        check_readable(unsigned, {key_of(head): head}, [(other()[0], True)])
+    await gateway.dns.stop()
+    settings = with_vault(tmp_path, "new", "vault")
+    vault: Any = make_vault(settings)
+    dns: Any = with_zones(settings, gateway.durable)[1]
+    dns.hear(other(vault.second, vault.key_id))
+    assert not dns.keys.needs_sealing(dns.keys.signing(CHILD))
+    dns.hear(other(vault.key_id, vault.second))
+    await until(lambda: dns.keys.signing(CHILD).keys[0].sealed.startswith(vault.key_id))
+    await dns.stop()

@@ -1,0 +1,55 @@
+"""A store in memory whose zones come into force as those of the real one do."""
+
+from pathlib import Path
+
+from smartgw.config.load import Settings
+from smartgw.config.vault import VaultConfig
+from smartgw.nameserver import Nameserver
+from smartgw.state.desired import Stored
+from smartgw.state.records import Record
+from smartgw.state.zone_records import ZoneHead
+from tests.support.api.fakes import SETTINGS
+from tests.support.api.stores import MemoryStore
+from tests.support.gateway import seed_file
+
+
+class Store(MemoryStore):
+    """A store in memory whose zones come into force in `dns`."""
+
+    dns: Nameserver
+
+    async def write(self, record: Record, expect: int | None = None) -> Stored:
+        stored = await super().write(record, expect)
+        self._tell()
+        return stored
+
+    async def delete(self, key: str, expect: int | None = None) -> Stored | None:
+        stored = await super().delete(key, expect)
+        self._tell()
+        return stored
+
+    def _tell(self) -> None:
+        known = {zone.origin for zone in self.dns.zones.catalog}
+        self.dns.zones.follow(
+            self.desired, known | {head.origin for head in self.desired.all_of(ZoneHead)}
+        )
+
+
+def with_vault(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
+    """Settings with a vault of the keys that have these names."""
+    vault = VaultConfig(
+        key_file=seed_file(folder / f"{first}.first", first),
+        second_key_file=None if second is None else seed_file(folder / f"{second}.second", second),
+    )
+    return SETTINGS.model_copy(update={"vault": vault})
+
+
+def with_zones(
+    settings: Settings = SETTINGS, store: Store | None = None
+) -> tuple[Store, Nameserver]:
+    """A store and the nameserver that follows it, which is to be stopped."""
+    store = store or Store()
+    dns = store.dns = Nameserver(settings, (), store, None)
+    dns.zones.start()
+    dns.zones.follow(store.desired, store.desired.whole().zones)
+    return store, dns

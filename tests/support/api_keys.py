@@ -1,0 +1,30 @@
+"""Apps that are not for everybody, and the keys that open them, by the real API."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tests.support.gateway import Gateway
+
+
+def register(gateway: Gateway, app: str, **members: Any) -> None:
+    """Write the record of an app."""
+    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
+    assert status in (200, 201), body
+
+
+def make_key(gateway: Gateway, *apps: str, **members: Any) -> tuple[str, str]:
+    """Make an API key. Return its id and its text."""
+    status, body = gateway.internal("/api/v3/keys", "POST", {"apps": apps, **members})
+    assert status == 201, body
+    made = json.loads(body)
+    return made["id"], made["key"]
+
+
+def change_key(gateway: Gateway, method: str, path: str, body: object = None) -> dict[str, Any]:
+    """Rotate, change or revoke a key."""
+    status, answer = gateway.internal(f"/api/v3/keys/{path}", method, body)
+    assert status in (200, 204), answer
+    changed: dict[str, Any] = json.loads(answer) if answer else {}
+    return changed

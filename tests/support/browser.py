@@ -1,0 +1,218 @@
+"""Real headless browsers, each driven over its own WebSocket: Chromium and Firefox.
+
+Decides how a browser is started and asked; what a page must show is the test's. Needs nothing but
+aiohttp and the browser (`SMARTGW_CHROMIUM` and `SMARTGW_FIREFOX` name others than those in PATH).
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import signal
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+from aiohttp import ClientSession, ClientWebSocketResponse
+
+from tests.support.servers import PATIENCE, Server, find_binary
+
+FLAGS = (
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--disable-dev-shm-usage",
+    "--remote-debugging-port=0",
+)
+
+
+class Browser(Server):
+    """One browser of any maker."""
+
+    def kill(self) -> None:
+        """End the browser with all its processes, which are a group of their own."""
+        if self.running:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+        super().kill()
+
+    @abc.abstractmethod
+    def page(self, url: str) -> contextlib.AbstractAsyncContextManager[Page]:
+        """Open a page."""
+
+
+class Chromium(Browser):
+    """One browser with an empty profile and these flags, too. Raises FileNotFoundError when none is
+    installed.
+    """
+
+    def __init__(self, *flags: str) -> None:
+        super().__init__()
+        self.flags = flags
+        self.binary = find_binary("chromium", "SMARTGW_CHROMIUM")
+
+    def command(self) -> list[str]:
+        flags = (*FLAGS, *self.flags)
+        return [self.binary, *flags, f"--user-data-dir={self.folder / 'profile'}", "about:blank"]
+
+    def ready(self) -> bool:
+        # The file is there a moment before its lines are.
+        with contextlib.suppress(FileNotFoundError, ValueError, IndexError):
+            lines = (self.folder / "profile" / "DevToolsActivePort").read_text().splitlines()
+            self.port = int(lines[0])
+            return len(lines) > 1
+        return False
+
+    @contextlib.asynccontextmanager
+    async def page(self, url: str) -> AsyncIterator[Page]:
+        """Open a page in a tab of its own."""
+        async with ClientSession() as session:
+            tabs = f"http://127.0.0.1:{self.port}/json"
+            async with session.put(f"{tabs}/new?{url}") as response:
+                tab = await response.json()
+            async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as link:
+                yield Page(link)
+
+
+KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
+"""Virtual key code and text."""
+
+
+class Page:
+    """One tab. Expressions run in the page itself."""
+
+    def __init__(self, link: ClientWebSocketResponse) -> None:
+        self._link = link
+        self._numbers = itertools.count(1)
+        self._entries: list[dict[str, Any]] = []
+
+    async def errors(self) -> list[str]:
+        """What the browser has complained about so far: policies, scripts, failed requests."""
+        await self.command("Log.enable")
+        await self.evaluate("0")  # whose answer comes after the entries
+        return [entry["text"] for entry in self._entries if entry["level"] == "error"]
+
+    async def command(self, method: str, **parameters: Any) -> dict[str, Any]:
+        """Send one DevTools command; its result. Raises RuntimeError for an error."""
+        number = next(self._numbers)
+        await self._link.send_json({"id": number, "method": method, "params": parameters})
+        while True:
+            message = await self._link.receive_json(timeout=PATIENCE)
+            if message.get("method") == "Log.entryAdded":
+                self._entries.append(message["params"]["entry"])
+            if message.get("id") != number:
+                continue  # an event
+            if "error" in message:
+                raise RuntimeError(f"{method}: {message['error']}")
+            result: dict[str, Any] = message["result"]
+            return result
+
+    async def press(self, *keys: str) -> None:
+        """Press these keys of Chromium one after another: characters, or those of `KEYS`."""
+        for key in keys:
+            code, text = KEYS.get(key, (0, key))
+            facts = {"key": key, "windowsVirtualKeyCode": code}
+            await self.command("Input.dispatchKeyEvent", type="keyDown", text=text, **facts)
+            await self.command("Input.dispatchKeyEvent", type="keyUp", **facts)
+
+    async def evaluate(self, expression: str) -> Any:
+        """The value of a JavaScript expression. Raises RuntimeError when it throws."""
+        result = await self.command(
+            "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True
+        )
+        if "exceptionDetails" in result:
+            raise RuntimeError(f"{expression}: {result['exceptionDetails']}")
+        return result["result"].get("value")
+
+    async def until(self, expression: str, within: float = PATIENCE) -> Any:
+        """The value of an expression once it is true. Raises TimeoutError with the page's text."""
+        end = time.monotonic() + within
+        while True:
+            with contextlib.suppress(RuntimeError):
+                if value := await self.evaluate(expression):
+                    return value
+            if time.monotonic() > end:
+                text = await self.evaluate("document.documentElement.innerText")
+                raise TimeoutError(f"never true: {expression}\n{text}")
+            await asyncio.sleep(0.05)
+
+
+PREFERENCES = {
+    "app.update.auto": False,
+    "browser.shell.checkDefaultBrowser": False,
+    "datareporting.policy.dataSubmissionEnabled": False,
+    "network.captive-portal-service.enabled": False,
+    "network.connectivity-service.enabled": False,
+}
+"""Of Firefox, so that it asks nobody but the tests' servers."""
+
+
+class Firefox(Browser):
+    """A headless Firefox, driven by WebDriver BiDi. Its certificates are those of any authority.
+
+    Raises FileNotFoundError when none is installed.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.binary = find_binary("firefox", "SMARTGW_FIREFOX")
+        self.profile = self.folder / "profile"
+        self.profile.mkdir()
+        lines = (
+            f"user_pref({json.dumps(name)}, {json.dumps(value)});\n"
+            for name, value in PREFERENCES.items()
+        )
+        (self.profile / "user.js").write_text("".join(lines))
+
+    def command(self) -> list[str]:
+        where = ("--profile", str(self.profile), "--remote-debugging-port", "0")
+        return [self.binary, "--headless", "--no-remote", *where]
+
+    def ready(self) -> bool:
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            told = json.loads((self.profile / "WebDriverBiDiServer.json").read_text())
+            self.port = int(told["ws_port"])
+            return True
+        return False
+
+    @contextlib.asynccontextmanager
+    async def page(self, url: str) -> AsyncIterator[Page]:
+        where = f"ws://127.0.0.1:{self.port}/session"
+        async with ClientSession() as session, session.ws_connect(where, max_msg_size=0) as link:
+            page = FirefoxPage(link)
+            wanted = {"alwaysMatch": {"acceptInsecureCerts": True}}
+            await page.command("session.new", capabilities=wanted)
+            tree = await page.command("browsingContext.getTree")
+            page.tab = tree["contexts"][0]["context"]
+            await page.command("browsingContext.navigate", context=page.tab, url=url, wait="none")
+            yield page
+
+
+class FirefoxPage(Page):
+    """One tab of Firefox.
+
+    Attributes:
+        tab: its id.
+    """
+
+    tab: str
+
+    async def evaluate(self, expression: str) -> Any:
+        found = await self.command(
+            "script.evaluate",
+            expression=expression,
+            target={"context": self.tab},
+            awaitPromise=True,
+        )
+        if found["type"] != "success":
+            raise RuntimeError(f"{expression}: {found['exceptionDetails']}")
+        return found["result"].get("value")

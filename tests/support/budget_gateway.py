@@ -1,0 +1,133 @@
+"""A gateway whose apps have budgets, with the demo's model behind them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Self
+
+from smartgw.demo.model import MODELS, answer
+from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
+from tests.support.raw_http import Answer, Downstream
+from tests.support.servers import Nats
+from tests.support.upstreams import Connection, Request, Script, each
+
+CHAT = "/v1/chat/completions"
+
+
+def model(connection: Connection, request: Request) -> None:
+    """Answer a call as the demo's model does, a stream event by event."""
+    connection.read_body(request)
+    if request.method == "GET":
+        connection.reply(json.dumps(MODELS).encode(), "200 OK", "Content-Type: application/json")
+        return
+    operation = request.raw_target.decode().partition("?")[0].removeprefix("/v1/")
+    made = answer(operation, json.loads(request.body or b"{}"))
+    if len(made.parts) == 1:
+        connection.reply(made.parts[0], f"{made.status} OK", f"Content-Type: {made.media_type}")
+        return
+    stream(connection, made.parts)
+
+
+def stream(connection: Connection, events: Iterable[bytes], *, whole: bool = True) -> None:
+    """Send events as chunks, each in a write of its own."""
+    connection.send(
+        b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+    )
+    for event in events:
+        connection.send(b"%x\r\n%b\r\n" % (len(event), event))
+    if whole:
+        connection.send(b"0\r\n\r\n")
+
+
+class Metered:
+    """A gateway with a shared state, and an access log that can be read."""
+
+    def __init__(self, folder: Path, changes: Config | None = None) -> None:
+        self.nats = Nats(jetstream=True).start()
+        self.cluster = Cluster(nats=self.nats, enrolled=20)
+        self.log = folder / "access.log"
+        settings = {"log": {"access": str(self.log)}, **(changes or {})}
+        self.gateway: Gateway = self.cluster.gateway(settings)
+        self._sent = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.cluster.stop()
+        self.nats.stop()
+
+    def app(self, script: Script | None = None, **record: Any) -> Host:
+        """Return a host of a new app with this record, by default one of models."""
+        host = self.cluster.host(each(model) if script is None else script)
+        self.put(host.app, **{"protocol": "llm", **record})
+        return host
+
+    def put(self, app: str, **record: Any) -> None:
+        """Write the record of an app, and wait until the gateway goes by it."""
+        mark = self.cluster.new_app("mark")
+        members = {**record, "hostnames": [f"{mark}.example"]}
+        status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
+        assert status in (200, 201), body
+        path = f"/api/v3/explain?host={mark}.example"
+
+        def follows() -> bool:
+            return bool(json.loads(self.gateway.internal(path)[1])["app_id"] == app)
+
+        wait_until(follows, what="the record in force")
+
+    def call(
+        self, host: Host, body: object, path: str = CHAT, *fields: str, method: str = "POST"
+    ) -> Answer:
+        """Send a call. `body` is JSON, or bytes."""
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        return self.gateway.ask(host.hostname, path, method, *fields, body=data)
+
+    def logged(self, *answers: Answer) -> list[dict[str, Any]]:
+        """Return the lines of the access log for these answers, once they are there."""
+        ids = [each.one("x-request-id") for each in answers]
+        found: dict[str, dict[str, Any]] = {}
+
+        def written() -> bool:
+            lines = map(json.loads, self.log.read_text().splitlines())
+            found.update({line["request_id"]: line for line in lines})
+            return all(name in found for name in ids)
+
+        wait_until(written, what="the access log")
+        return [found[name] for name in ids]
+
+    def entries(self, app: str, count: int) -> list[dict[str, Any]]:
+        """Return the lines of the access log for an app, once there are so many."""
+        found: list[dict[str, Any]] = []
+
+        def written() -> bool:
+            lines = map(json.loads, self.log.read_text().splitlines())
+            found[:] = [line for line in lines if line["app_id"] == app]
+            return len(found) >= count
+
+        wait_until(written, what="the access log")
+        return found
+
+    def left(self, host: Host, name: str = "caller-units") -> int:
+        """Return what remains of a budget, as `smartgw explain` tells it."""
+        query = f"host={host.hostname}&method=POST&path={CHAT}&client=127.0.0.1"
+        found = json.loads(self.gateway.internal(f"/api/v3/explain?{query}")[1])
+        budgets = {budget["name"]: budget["remaining"] for budget in found["cost"]["budgets"]}
+        return int(budgets[name])
+
+    def begin(self, host: Host, body: object, client: Downstream) -> None:
+        """Send a call on a connection of its own."""
+        data = json.dumps(body).encode()
+        head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.app}.{BASE_DOMAIN}\r\n"
+        client.send(head.encode(), b"Content-Length: %d\r\n\r\n" % len(data), data)
+
+
+def left_of(told: Answer, name: str) -> int:
+    """Return what remains of a budget by the RateLimit field of an answer."""
+    for each_one in told.one("ratelimit").split(", "):
+        named, rest, _ = each_one.split(";")
+        if named == f'"{name}"':
+            return int(rest.removeprefix("r="))
+    raise AssertionError(f"no {name} in {told.one('ratelimit')}")

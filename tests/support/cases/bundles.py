@@ -1,0 +1,85 @@
+"""Bundles and rights at real gateways: `./run cases bundles DIR`.
+
+DIR holds bundles.json with its files, and rights.jsonl, as tests/data/bundles does. Ends with
+`N passed, N failed`.
+"""
+
+import json
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from tests.support.api import issuer as issuing
+from tests.support.cases.domains import Outcome, lines, run
+from tests.support.gateway import Cluster
+from tests.support.tenant_gateways import FileSource, Platform, gateway_apart, platform_of
+
+
+def bundles(folder: Path) -> Iterator[Outcome]:
+    """16.6: what a gateway apart reports of each file. It serves the cases until it takes one."""
+    told = json.loads((folder / "bundles.json").read_text())
+    cases = told["bundles"]
+    cluster, marked = Cluster(told["cluster"], enrolled=1), None
+    with ExitStack() as whole, ExitStack() as present:
+        whole.callback(cluster.stop)
+        for case in sorted(cases, key=lambda one: (_mark(one), one["reason"] is None)):
+            if _mark(case) != marked:
+                present.close()
+                source = present.enter_context(FileSource())
+                gateway = gateway_apart(cluster, {**told, "token": "any"}, [source.url])
+                present.callback(gateway.stop)
+                (gateway.folder / "state").mkdir()
+                (gateway.folder / "state/desired.generation").write_text(_mark(case))
+                gateway.spawn()
+            reason = source.verdict((folder / case["file"]).read_bytes())
+            marked = None if reason in (None, "missing_plugin") else _mark(case)
+            yield (
+                case["file"],
+                (case["verdict"], case["reason"]),
+                ("nack" if reason else "ack", reason),
+            )
+
+
+def _mark(case: Mapping[str, Any]) -> str:
+    """Return what a gateway has on its disk that has seen the generation of a case."""
+    return f"{case['seen']} {case.get('seen_version') or '-'}\n"
+
+
+def rights(folder: Path) -> Iterator[Outcome]:
+    """16.16: the status of each act."""
+    with platform_of() as platform:
+        yield from rights_at(platform, folder)
+
+
+def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
+    """Make a thing for each case, and act on it."""
+    for number, case in enumerate(lines(folder / "rights.jsonl")):
+        claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
+        token = "none" if claims is None else issuing.token(**{"sub": "another", **claims})
+        match case["act"]:
+            case "read" | "write":
+                path, body = (f"apps/{name}", {"tenant": tenant}) if tenant else ("plugins", {})
+                platform.done("PUT", path, body)
+                method, sent = ("GET", None) if case["act"] == "read" else ("PUT", body)
+                told = platform.call(method, path, sent, token)
+            case "gateways" if tenant:
+                platform.done("PUT", f"gateways/{name}", {"tenants": [tenant]})
+                told = platform.call("POST", f"gateways/{name}/rotate", token=token)
+            case "gateways":
+                told = platform.call("GET", "bundle", token=token)
+            case act:
+                apps, plugins = {name: {"tenant": tenant}}, [{"body": {"most": number + 1}}]
+                change = {"apps": apps} if tenant else {"plugins": plugins}
+                made = platform.done("POST", "changes", {**change, "rollout": "canary"})
+                path = f"rollouts/{made['rollout']['id']}"
+                told = platform.call(
+                    "POST", f"{path}/{'abort' if act == 'rollout' else act}", token=token
+                )
+                platform.call("POST", f"{path}/abort")
+        yield json.dumps(case), case["status"], told.status
+
+
+if __name__ == "__main__":
+    sys.exit(run((bundles, rights), "./run cases bundles", sys.argv[1:]))

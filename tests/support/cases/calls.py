@@ -1,0 +1,180 @@
+"""The cases of budgets, calls, usage and operations of `tests.support.cases.admission` (contract
+14).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from smartgw.admission.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
+from smartgw.admission.meter import check_of
+from smartgw.admission.span import Span
+from smartgw.admission.table import Table
+from smartgw.callers.terms import read_budget, read_terms, read_weights
+from smartgw.calls.body_reader import BadCall
+from smartgw.calls.held_body import HeldBody
+from smartgw.calls.operations import FORMATS, CallFormat, find_operation
+from smartgw.calls.plan import plan
+from smartgw.calls.usage import UsageReader, settle
+from tests.support.cases.domains import Outcome, lines
+from tests.support.lua_limiter import Script
+from tests.support.servers import Valkey
+
+_INPUTS = ("at", "take", "settle", "cost", "budgets")
+
+
+def operations(folder: Path) -> Iterator[Outcome]:
+    """14.10: which operations an app has, and what they cost."""
+    for case in lines(folder / "operations.jsonl"):
+        llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
+        terms = read_terms({"protocol": case["protocol"], "callers": ["keys"], **llm})
+        assert terms is not None
+        found = find_operation(terms, case["method"].encode(), case["target"].encode())
+        units = "tokens" if isinstance(found, CallFormat) else found
+        got = {"status": 404 if found is None else 200, "cost": units}
+        yield name_of(case), case["want"], got
+
+
+def calls(folder: Path) -> Iterator[Outcome]:
+    """14.12 to 14.15: what a call reserves, and what the host is asked for."""
+    for case in lines(folder / "calls.jsonl"):
+        body, want = case["body"].encode(), case["want"]
+        found = [called(case, body, step) for step in (len(body), 7, 1)]
+        yield name_of(case), want, wrong_one(want, found)
+
+
+def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
+    """Return what the gateway makes of a call whose body comes in parts."""
+    terms = read_terms({"protocol": "llm", "llm": case["llm"]})
+    assert terms is not None
+    assert terms.llm is not None
+    call, body = FORMATS[f"/v1/{case['operation']}".encode()], HeldBody()
+    most = read_budget(case["budget"]).smallest
+    try:
+        for start in range(0, len(data), step):
+            body.feed(data[start : start + step])
+        body.finish()
+        found = plan(call, body, terms.llm, most)
+    except BadCall as error:
+        pointer = {"pointer": error.pointer} if "pointer" in case["want"] else {}
+        return {"status": 400, "reason": "bad_call", **pointer}
+    if most is not None and found.reserved > most:
+        return {"status": 400, "reason": "over_budget", "prompt": found.prompt}
+    before, after = json.loads(data), json.loads(b"".join(body.changed(found.changes)))
+    changed = {name: value for name, value in after.items() if before.get(name) != value}
+    assert changed == found.changes
+    got = {"status": 200, "prompt": found.prompt, "reserve": found.reserved, "set": changed}
+    if found.cap is not None:
+        got["cap"] = found.cap
+    if "hide_usage" in case["want"] or found.hides_usage:
+        got["hide_usage"] = found.hides_usage
+    return got
+
+
+def usage(folder: Path) -> Iterator[Outcome]:
+    """14.16, 14.17: what an answer has cost, in the parts as they came and byte by byte."""
+    for case in lines(folder / "usage.jsonl"):
+        pieces = [piece.encode() for piece in case["answer"]["pieces"]]
+        whole = b"".join(pieces)
+        ways = (pieces, [whole], [whole[at : at + 1] for at in range(len(whole))])
+        found = [answered(case, parts) for parts in ways]
+        yield name_of(case), case["want"], wrong_one(case["want"], found)
+
+
+def answered(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
+    """Return what an answer costs, and what the client gets of it."""
+    answer, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
+    streamed = answer["type"] == "text/event-stream"
+    reader = UsageReader(call, streamed=streamed, hides=answer.get("hide", False))
+    client = b"".join(map(reader.feed, parts))
+    ended = answer["end"] == "whole"
+    if ended:
+        client += reader.finish()
+    weights, reserved = read_weights(case["weights"]), case["reserved"]
+    settled = settle(reader, weights, reserved, answer["status"], whole=ended)
+    got: dict[str, Any] = {"cost": settled.units}
+    if (tokens := settled.tokens) is not None:
+        got |= {"input": tokens.input, "cached": tokens.cached, "output": tokens.output}
+    if client != b"".join(parts) and ended:
+        got["client"] = client.decode()
+    return got
+
+
+class Steps:
+    """The budgets of a case, in memory or in a real store with the case's clock."""
+
+    def __init__(self, case: Mapping[str, Any], script: Script | None) -> None:
+        self._memory = MemoryBudgets(Table(Span.of(60), 1_000))
+        self._script = script
+        self._case = case
+        self._limits = case["budgets"]
+
+    def play(self) -> list[dict[str, Any]]:
+        """Return all steps with what came of them."""
+        return [self._step(step) for step in self._case["steps"]]
+
+    def _step(self, step: Mapping[str, Any]) -> dict[str, Any]:
+        self._limits = {**self._limits, **step.get("budgets", {})}
+        got = {name: step[name] for name in step if name in _INPUTS}
+        now, units = step["at"] * 1_000, step.get("take", 0)
+        if (number := step.get("settle")) is not None:
+            before = self._case["steps"][number]
+            change = step["cost"] - before["take"]
+            self._ask(change, now, taken=before["at"] * 1_000 + 1)
+        wait, results = self._ask(units, now)
+        told = outcome(self._budgets(units), wait, results)
+        if "take" in step:
+            got["fits"] = isinstance(told, Charged)
+        if isinstance(told, Refused):
+            never = told.wait is None
+            got |= (
+                {"never": True} if never else {"wait_ms": wait // 1_000, "retry_after": told.wait}
+            )
+        got["left"] = dict(zip(self._limits, (left.remaining for left in told.left), strict=True))
+        got["reset"] = dict(zip(self._limits, (left.reset for left in told.left), strict=True))
+        return got
+
+    def _budgets(self, units: int) -> list[Budget]:
+        return [
+            Budget((self._case["id"], name), limit, None, units, refills=name != "day")
+            for name, limit in self._limits.items()
+        ]
+
+    def _ask(self, units: int, now: int, taken: int = 0) -> tuple[int, Sequence[int]]:
+        """Charge units, or correct an earlier charge."""
+        budgets = self._budgets(units)
+        if self._script is not None:
+            checks = [check_of(budget, "", taken) for budget in budgets]
+            ((_, wait, *results),) = self._script.ask(self._script.command(checks, now))
+            return wait, results
+        if taken:
+            self._memory.settle(budgets, taken, now, now)
+            return 0, ()
+        told = self._memory.ask(budgets, now, now)
+        assert told is not None
+        return told
+
+
+def buckets(folder: Path) -> Iterator[Outcome]:
+    """14.11, 14.16: budgets in memory and in a real Valkey, by the clock of each case."""
+    cases = [*lines(folder / "buckets.jsonl")]
+    if not cases:
+        return
+    with Valkey() as server, contextlib.closing(Script(server)) as script:
+        for case in cases:
+            found = [Steps(case, each).play() for each in (None, script)]
+            yield name_of(case), case["steps"], wrong_one(case["steps"], found)
+
+
+def name_of(case: Mapping[str, Any]) -> str:
+    """Return what a case is called in the list of those that fail."""
+    return f"{case['id']} {case['why']}"
+
+
+def wrong_one(want: object, found: Sequence[object]) -> object:
+    """Return the first of several results that is wrong, else the right one."""
+    return next((got for got in found if got != want), want)

@@ -1,0 +1,222 @@
+"""Cases of custom domains with the right answer: `./run cases domains DIR`.
+
+DIR holds names.tsv, looks.jsonl, verdicts.tsv, lives.jsonl and contests.tsv, as tests/data/domains
+does; a file that is missing is left out. Ends with `N passed, N failed`.
+"""
+
+import json
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from smartgw.domains import life
+from smartgw.domains.life import ClaimState, Life
+from smartgw.domains.names import NameRefused, canonical_domain
+from smartgw.domains.proofs import (
+    PROVEN,
+    AliasLook,
+    DomainProof,
+    HttpAnswer,
+    ProofFinding,
+    ProofVerdict,
+    cname_target,
+    delegation_name,
+    delegation_target,
+    judge_resolver,
+    judge_servers,
+    misplaced,
+    proof_file,
+    verdict_of,
+    wrong_names,
+)
+from smartgw.domains.public_suffixes import is_public_suffix
+from smartgw.routing.reserved import Reserved
+from smartgw_dns.dns_answer import DnsAnswer
+
+BASE = "smart-app.example"
+RESERVED = Reserved.of([BASE], ["api.gateways.example"])
+ZONE = "example.com"
+Outcome = tuple[str, object, object]
+"""Which case, what is right, what came out."""
+
+
+def names(folder: Path) -> Iterator[Outcome]:
+    """7.3: the form in which a name is kept, or why it is refused."""
+    for written, want, *_ in rows(folder / "names.tsv"):
+        try:
+            got = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
+        except NameRefused as refused:
+            got = refused.fault.value
+        yield written, want, got
+
+
+def looks(folder: Path) -> Iterator[Outcome]:
+    """7.2, 7.6, 7.7: what one cluster sees, its verdict and the reason."""
+    for case in lines(folder / "looks.jsonl"):
+        found = LOOKS[case["proof"]](case)
+        got = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
+        yield f"{case['id']} {case['why']}", case["want"], got
+
+
+def txt(case: Mapping[str, Any]) -> ProofFinding:
+    """Look at a TXT record; the resolver is asked only where the case has an answer of it."""
+    servers = {name: dns_answer(found) for name, found in case["servers"].items()}
+    finding = judge_servers(case["token"], servers)
+    if finding is None:
+        assert case["resolver"], "the resolver must not be asked"
+        return judge_resolver(case["token"], dns_answer(case["resolver"]))
+    assert not case["resolver"], "the resolver must be asked"
+    elsewhere = {
+        name: dns_answer({"TXT": t}).texts for name, t in case.get("elsewhere", {}).items()
+    }
+    asked = wrong_names(case["domain"], ZONE, DomainProof.TXT)
+    return misplaced(case["token"], finding, {n: t for n, t in elsewhere.items() if n in asked})
+
+
+def alias(case: Mapping[str, Any]) -> ProofFinding:
+    """Follow aliases from the domain, or from the name of the authorities' challenge."""
+    delegated = case["proof"] == DomainProof.DELEGATION
+    name = delegation_name(case["domain"]) if delegated else case["domain"]
+    target = (delegation_target if delegated else cname_target)(case["token"], BASE)
+    start = dns_answer(case["dns"].get(name))
+    asked, finding = AliasLook(name, [target], RESERVED), None
+    while finding is None:
+        finding = asked.take({"ns1.example.com": dns_answer(case["dns"].get(asked.name))})
+    return asked.confirm(start) if finding == PROVEN else finding
+
+
+def file(case: Mapping[str, Any]) -> ProofFinding:
+    """Fetch the file; each further request needs an answer in the case."""
+    asked, finding = proof_file(case["domain"], case["token"], case["app"]), None
+    hops = iter(case["hops"])
+    while finding is None:
+        hop = dict(next(hops))
+        hop["body"] = hop.get("body", "").encode()
+        finding = asked.take(HttpAnswer(**hop))
+    return finding
+
+
+LOOKS: dict[str, Callable[[Mapping[str, Any]], ProofFinding]] = {
+    "txt": txt,
+    "cname": alias,
+    "delegation": alias,
+    "file": file,
+}
+
+
+def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
+    """Read what a server answers, as a case has it."""
+    if found is None:
+        return DnsAnswer("NXDOMAIN")
+    return DnsAnswer(
+        found.get("rcode", "NOERROR"),
+        tuple("".join(strings).encode() for strings in found.get("TXT", ())),
+        found.get("CNAME"),
+        tuple(found.get("A", ())) + tuple(found.get("AAAA", ())),
+        found.get("aa", True),
+        found.get("without_checks", ""),
+    )
+
+
+def verdicts(folder: Path) -> Iterator[Outcome]:
+    """7.6: the verdict of several clusters."""
+    for sees, misses, unclear, quorum, want, *_ in rows(folder / "verdicts.tsv"):
+        every = [ProofVerdict.PROVEN] * int(sees) + [ProofVerdict.GONE] * int(misses)
+        every += [ProofVerdict.UNCLEAR] * int(unclear)
+        yield f"{sees} {misses} {unclear} of {quorum}", want, verdict_of(every, int(quorum)).value
+
+
+def lives(folder: Path) -> Iterator[Outcome]:
+    """7.4: a claim, step by step."""
+    for case in lines(folder / "lives.jsonl"):
+        claim: Life | None = None
+        want, got = [], []
+        for number, step in enumerate(case["steps"]):
+            before = claim.token if claim is not None else ""
+            claim = lived(claim, step, f"token-{number}")
+            shown: dict[str, object] = {
+                "state": "none" if claim is None else claim.state.value,
+                "served": claim is not None and claim.served,
+                "next": None if claim is None or claim.next_look is None else int(claim.next_look),
+            }
+            if step["does"] == "ask":
+                assert claim is not None
+                shown["token"] = "same" if claim.token == before else "new"
+            want.append(step["want"])
+            got.append(shown)
+        yield f"{case['id']} {case['why']}", want, got
+
+
+def lived(claim: Life | None, step: Mapping[str, Any], token: str) -> Life | None:
+    """Do one step with a claim."""
+    now = step["at"]
+    if step["does"] == "ask":
+        return life.ask(claim, now, token, mapped=step.get("mapped", False))
+    assert claim is not None
+    if step["does"] == "look":
+        return life.look(claim, now, ProofVerdict(step["verdict"]), asked=step.get("asked", False))
+    return life.release(claim, now, app_deleted=step["does"] == "app_deleted")
+
+
+def contests(folder: Path) -> Iterator[Outcome]:
+    """7.8: who gets a domain that another app has."""
+    for state, proof, seen, tenant, named, want, why in rows(folder / "contests.tsv"):
+        vouched = proof == "vouched"
+        holder = None
+        if state != "none" and not vouched:
+            holder = Life(ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof))
+        goes = life.moves(
+            holder,
+            ProofVerdict.GONE if seen == "-" else ProofVerdict(seen),
+            vouched=vouched,
+            same_tenant=tenant == "same",
+            named=named == "yes",
+        )
+        yield why, want, "moves" if goes else "name_taken"
+
+
+def rows(path: Path) -> Iterator[list[str]]:
+    """The rows of a table without its head; none where there is no file."""
+    if path.exists():
+        for line in path.read_text().splitlines()[1:]:
+            if line.strip():
+                yield line.split("\t")
+
+
+def lines(path: Path) -> Iterator[dict[str, Any]]:
+    """The objects of a file of JSON lines; none where there is no file."""
+    if path.exists():
+        yield from map(json.loads, path.read_text().splitlines())
+
+
+Part = Callable[[Path], Iterator[Outcome]]
+PARTS: tuple[Part, ...] = (names, looks, verdicts, lives, contests)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the cases of a folder; 0 when there were some and all passed."""
+    return run(PARTS, "./run cases domains", argv)
+
+
+def run(parts: Sequence[Part], name: str, argv: Sequence[str]) -> int:
+    """Run `parts` with the folder that `argv` names, and tell what failed."""
+    if len(argv) != 1:
+        print(f"usage: {name} DIR", file=sys.stderr)
+        return 2
+    passed = failed = 0
+    folder = Path(argv[0])
+    if not folder.is_dir() or not any(folder.iterdir()):
+        print(f"{name}: {folder} is not a folder of cases", file=sys.stderr)
+        return 2
+    for part in parts:
+        for case, want, got in part(folder):
+            passed, failed = passed + (got == want), failed + (got != want)
+            if got != want:
+                print(f"{part.__name__}: {case}\n  want {want}\n  got  {got}")
+    print(f"{passed} passed, {failed} failed")
+    return 1 if failed or not passed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,141 @@
+"""Calls of catalogues through the data path, without sockets: who gets them, or what is answered.
+
+The cases of `tests.support.cases.tunnels` describe apps, catalogues and keys. All that decides is
+real; the hosts only say whether they are full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from typing import Any, cast
+
+from smartgw.callers.keys import ApiKey, digest_of, make_text
+from smartgw.callers.terms import read_terms
+from smartgw.config.load import Settings
+from smartgw.proxy.proxy import Proxy
+from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
+from smartgw.state.records import register
+from smartgw.telemetry.counters import Counters
+from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
+from smartgw.transport.forward_marks import ForwardVerifier
+from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.pool import Pools
+from smartgw_hosts.http.heads import Bounds, parse_request
+from tests.support.gateway import identity_of
+
+SETTINGS = {
+    "cluster": "c1",
+    "base_domains": ["apps.example"],
+    "host_networks": ["127.0.0.0/8"],
+    "trust": {"mode": "first-use"},
+}
+
+
+class StillHost(ConnectionPool):
+    """A host on which requests wait, unless it is full."""
+
+    def __init__(self, *, full: bool) -> None:
+        super().__init__("host")
+        self.full, self.weight, self.suspect, self.fault = full, 100, False, ""
+
+    def is_out(self) -> bool:
+        return self.full
+
+    def take(self, exchange: Exchange) -> None:
+        return None
+
+    def withdraw(self, exchange: Exchange) -> None: ...
+
+    def done(self, exchange: Exchange) -> None:
+        self.outstanding -= 1
+
+
+class Client:
+    """The client of one call, with the answer that it got."""
+
+    def __init__(self, address: ClientAddress) -> None:
+        self.client_address, self.status, self.body = address, 0, b""
+
+    def await_head(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def send_head(
+        self, exchange: Exchange, status: int, _: bytes, lines: object, length: int, *more: object
+    ) -> None:
+        self.status, self.body = status, cast("bytes", more[0])
+
+
+class Catalogues:
+    """The data path of a gateway with the apps of `catalogues.json`."""
+
+    def __init__(self, described: Mapping[str, Any]) -> None:
+        loop = asyncio.get_running_loop()
+        settings, counters = Settings.model_validate(SETTINGS), Counters()
+        pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        self._path = pools.handler = Proxy(settings, pools, counters, None)
+        self._verifier = ForwardVerifier(loop, counters, lambda _: None)
+        self._keys: dict[str, str] = {}
+        hosts: dict[str, Any] = {}
+        pools.link = lambda host: hosts[host.host_id]  # type: ignore[method-assign]
+        table = RoutingTable(settings.base_domains, ())
+        updates = [
+            *(self._app(app, found["state"], {}) for app, found in described["apps"].items()),
+            *(self._catalogue(app, found) for app, found in described["catalogues"].items()),
+        ]
+        table.register(updates, ())
+        table.publish()
+        table.declare((), complete=True)
+        for app, found in described["apps"].items():
+            for number in range(found["healthy"]):
+                name = f"{app}-{number}"
+                hosts[name] = StillHost(full=found["full"])
+                key = identity_of(name).public_key
+                host = HostUpdate(name, "http://127.0.0.1:1", key, (app,), 100, routed=True)
+                table.apply((host,), ())
+        self._path.router.snapshot = table.snapshot
+
+    def _app(self, app_id: str, state: str, terms: Mapping[str, Any], *names: str) -> AppUpdate:
+        app = register(app_id=app_id, state=state, terms=read_terms(terms))
+        return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.policy)
+
+    def _catalogue(self, app_id: str, found: Mapping[str, Any]) -> AppUpdate:
+        for name in found["keys"]:
+            key_id = name.replace("-", "")[:12].ljust(12, "0")
+            self._keys[name] = text = make_text(key_id, "x" * 32)
+            key = ApiKey(key_id, digest_of(text), (app_id,))
+            self._path.filters.callers.take_keys({key_id: key})
+        terms = {"callers": found["callers"], "catalogue": {"models": found["models"]}}
+        return self._app(app_id, found["state"], terms, found["hostname"])
+
+    def call(self, case: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the deployment that a call reaches, or what it is answered."""
+        address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", "192.0.2.1")
+        address.inside = case["listener"] == "trusted"
+        body = json.dumps({"model": case["model"], "messages": []}).encode()
+        lines = [
+            "POST /v1/chat/completions HTTP/1.1",
+            f"Host: {case['hostname']}",
+            f"Content-Length: {len(body)}",
+        ]
+        if case["key"] is not None:
+            lines.append(f"Authorization: Bearer {self._keys.get(case['key'], case['key'])}")
+        head = "\r\n".join(lines).encode()
+        request = parse_request(head, self._path.request_names, Bounds())
+        client = Client(address)
+        now = asyncio.get_running_loop().time()
+        exchange = Exchange(cast("Downstream", client), request, now, 30.0)
+        exchange.hold(body)
+        exchange.received, exchange.request_done = len(body), True
+        self._path.accept(exchange)
+        if client.status:
+            error = json.loads(client.body)["error"]
+            return {"status": client.status, "reason": error["reason"], "code": error["code"]}
+        assert exchange.routed is not None
+        assert exchange.routed.deployed is not None
+        self._path.downstream_lost(exchange)
+        return {"deployment": exchange.routed.deployed.deployment_id}

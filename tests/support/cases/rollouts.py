@@ -1,0 +1,72 @@
+"""Rollouts step by step, with what is then true: `./run cases rollouts DIR`.
+
+DIR has the form of tests/data/bundles. Ends with `N passed, N failed`.
+"""
+
+import json
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from smartgw.rollouts.core.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.rollouts.core.progress import WaveAnswer
+from smartgw.rollouts.core.strategy import Strategy
+from smartgw.rollouts.core.traffic import SideCount, has_new_rules
+from tests.support.cases.domains import Outcome, lines, run
+
+ANSWERS = {"ack": WaveAnswer.ACKED, "nack": WaveAnswer.REFUSED, "silent": WaveAnswer.SILENT}
+
+
+def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str | None:
+    """Tell the machine an event and the time. Return why an act is refused, or None."""
+    event = step["event"]
+    if event in ACTS:
+        try:
+            machine.act(event, step.get("by", "operator"), author)
+        except ActRefused as refused:
+            return refused.reason
+    elif event in ANSWERS:
+        machine.hear({step["gateway"]: ANSWERS[event]}, {})
+    elif event == "traffic":
+        machine.compare(SideCount(*step["new"]), SideCount(*step["old"]))
+    elif event != "time":
+        {"join": machine.join, "leave": machine.leave}[event](step["gateway"])
+    machine.expire()
+    machine.promote_if_due()
+    return None
+
+
+def rollouts(folder: Path) -> Iterator[Outcome]:
+    """16.10 to 16.15: the state after each event, and who has the new rules."""
+    for case in lines(folder / "rollouts.jsonl"):
+        strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
+        progress = planned(case["rollout"], strategy, case["gateways"], case["generation"], 0)
+        for number, step in enumerate(case["steps"], 1):
+            machine = RolloutMachine(strategy, progress, progress.generation, step["at"])
+            answer = happen(machine, step, case.get("author", "author"))
+            # Through its stored form, as if another gateway led each step.
+            progress = progress.model_validate_json(machine.progress.model_dump_json())
+            found = {
+                "state": progress.state.value,
+                "wave": progress.wave,
+                "generation": progress.generation,
+                "new": {
+                    name: share for name in progress.members if (share := progress.share(name))
+                },
+                "answer": answer,
+            }
+            yield f"{case['name']}, step {number}", {"answer": None, **step["then"]}, found
+
+
+def callers(folder: Path) -> Iterator[Outcome]:
+    """16.10: which callers have the new rules."""
+    for case in lines(folder / "callers.jsonl"):
+        found = has_new_rules(case["rollout"], case["caller"], case["callers"])
+        yield json.dumps(case), case["new"], found
+
+
+PARTS = (rollouts, callers)
+
+if __name__ == "__main__":
+    sys.exit(run(PARTS, "./run cases rollouts", sys.argv[1:]))

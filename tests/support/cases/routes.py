@@ -1,0 +1,209 @@
+"""Cases of routes through a real gateway: `./run cases routes DIR`.
+
+DIR holds tables.json, requests.jsonl, writes.jsonl and splits.jsonl, as tests/data/routes does. An
+address in `urls` stands for a server of the run's own. Ends with `N passed, N failed`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import ssl
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from smartgw_certs.local import new_authority
+from tests.support.cases.domains import Outcome, lines, run
+from tests.support.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.raw_http import Answer
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+from tests.support.upstreams import Connection, Upstream
+
+APP, OTHER = "shop", "checkout"
+BASE = "smart-app.example"
+VERSIONS = ("v1", "v2", "v3")
+CALLER = "X-Caller"
+"""The header that names callers for the weights of a route."""
+NAMES = (BASE, f"*.{BASE}", "*.shop.example")
+
+
+def echo(connection: Connection) -> None:
+    """Answer each request with its target and its Host."""
+    while True:
+        request = connection.request()
+        told = {"target": request.raw_target.decode("latin-1"), "host": request.one("host")}
+        connection.reply(b"", "200 OK", f"X-Got: {json.dumps(told)}")
+
+
+class RouteGateway:
+    """A gateway with the apps of the cases, and a server for addresses in `urls`."""
+
+    def __init__(self, hostnames: Sequence[str], folder: Path) -> None:
+        self.nats = Nats(jetstream=True).start()
+        self.cluster = Cluster(nats=self.nats, enrolled=len(VERSIONS) + 1)
+        self.far = Upstream(echo)
+        self.log = folder / "access.log"
+        self.tls_port = free_port()
+        self.authorities: dict[str, str] = {}
+        self._sent = 0
+        self.gateway: Gateway = self.cluster.gateway(self._settings(folder))
+        app = {"hostnames": [*hostnames], "sticky": {"header": CALLER}}
+        for app_id, members in ((APP, app), (OTHER, {})):
+            status, body = self.gateway.internal(f"/api/v3/apps/{app_id}", "PUT", members)
+            assert status == 201, body
+        for version in VERSIONS:
+            self.cluster.host(echo, APP, version=version)
+        self.cluster.host(echo, OTHER)
+
+    def _settings(self, folder: Path) -> Config:
+        chain, key = new_authority("route cases", "example", time.time()).sign(NAMES, time.time())
+        files = {"certificate": folder / "site.pem", "key": folder / "site.key"}
+        for path, content in zip(files.values(), (chain, key), strict=True):
+            path.touch(mode=0o600)
+            path.write_bytes(content)
+        return {
+            "base_domains": [BASE],
+            "listen": {"https": [f"127.0.0.1:{self.tls_port}"]},
+            "certs": {"files": [{k: str(path) for k, path in files.items()}], "redirect": False},
+            "log": {"access": str(self.log)},
+        }
+
+    def stop(self) -> None:
+        """End everything."""
+        self.cluster.stop()
+        self.far.close()
+        self.nats.stop()
+
+    def write(self, rules: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
+        """Put rules in force, with addresses of our own."""
+        own = f"127.0.0.1:{self.far.port}"
+        text = json.dumps(rules)
+        for upstream in (rules.get("upstreams") or {}).values():
+            for url in upstream.get("urls", ()) if isinstance(upstream, dict) else ():
+                parts = urlsplit(url)
+                if parts.scheme == "https" and "@" not in parts.netloc:
+                    text = text.replace(f"https://{parts.netloc}", f"http://{own}")
+                    self.authorities[own] = parts.netloc
+        status, body = self.gateway.internal(f"/api/v3/apps/{APP}/rules", "PUT", json.loads(text))
+        return status, json.loads(body)
+
+    def ask(self, case: Mapping[str, Any]) -> tuple[str, Answer]:
+        """Send the request of a case. Return its id and the answer."""
+        self._sent += 1
+        request_id = f"case-{self._sent}"
+        fields = [f"{name}: {value}" for name, value in case.get("headers", ())]
+        fields.append(f"X-Request-Id: {request_id}")
+        wanted = case["host"], case["target"], case["method"]
+        if "sni" not in case:
+            return request_id, self.gateway.ask(*wanted, *fields)
+        host, target, method = wanted
+        head = "\r\n".join((f"{method} {target} HTTP/1.1", f"Host: {host}", *fields))
+        context = ssl.create_default_context()
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with TlsDownstream(("127.0.0.1", self.tls_port), case["sni"], context=context) as client:
+            client.send(head.encode("latin1"), b"\r\n\r\n")
+            return request_id, client.answer(method)
+
+    def logged(self, ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Return the lines of the access log by request id, once all are there."""
+        found: dict[str, dict[str, Any]] = {}
+
+        def written() -> bool:
+            entries = map(json.loads, self.log.read_text().splitlines())
+            found.update((entry["request_id"], entry) for entry in entries)
+            return all(request_id in found for request_id in ids)
+
+        wait_until(written, what="the access log")
+        return found
+
+
+@contextlib.contextmanager
+def routing(folder: Path) -> Iterator[RouteGateway]:
+    """Run a gateway with all hostnames of the requests."""
+    names = {
+        case["host"].lower().partition(":")[0].removesuffix(".")
+        for case in lines(folder / "requests.jsonl")
+    }
+    others = sorted(name for name in names if not name.endswith(f".{BASE}"))
+    with tempfile.TemporaryDirectory(prefix="smartgw-routes-") as own:
+        gateway = RouteGateway(others, Path(own))
+        try:
+            yield gateway
+        finally:
+            gateway.stop()
+
+
+def cases(folder: Path) -> Iterator[Outcome]:
+    """Run all cases of a folder through one gateway."""
+    with routing(folder) as gateway:
+        for part in (requests, writes, splits):
+            yield from part(gateway, folder)
+
+
+def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+    """15.3 to 15.7, 15.11: which route a request gets, and what its upstream gets."""
+    tables = json.loads((folder / "tables.json").read_text())
+    answers: list[tuple[dict[str, Any], str, Answer]] = []
+    table = None
+    for case in lines(folder / "requests.jsonl"):
+        if case["table"] != table:
+            table = case["table"]
+            rules = {name: value for name, value in tables[table].items() if name != "app_id"}
+            status, body = gateway.write(rules)
+            assert status in (200, 201), f"{table}: {body}"
+        answers.append((case, *gateway.ask(case)))
+    log = gateway.logged([request_id for _, request_id, _ in answers])
+    for case, request_id, answer in answers:
+        got = outcome(gateway, answer, log[request_id])
+        yield json.dumps(case), case["expect"], {name: got.get(name) for name in case["expect"]}
+
+
+def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what became of a request, as cases have it."""
+    found: dict[str, Any] = {"route": line["route"], "status": answer.status}
+    if got := answer.one("x-got"):
+        told = json.loads(got)
+        found |= {**told, "host": gateway.authorities.get(told["host"], told["host"])}
+    names = {"reason": line["reason"], "allow": answer.one("allow")}
+    return {**found, **names, "location": answer.one("location")}
+
+
+def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+    """15.8: where rules are wrong, or which routes no request reaches."""
+    for case in lines(folder / "writes.jsonl"):
+        status, body = gateway.write(case["rules"])
+        if status == 400:
+            at, wanted = body["error"]["pointer"], case["at"]
+            yield json.dumps(case), wanted, wanted if at.startswith(wanted or "no fault") else at
+        else:
+            hidden = {one["route"]: one["hidden_by"] for one in body["advice"] if one["hidden_by"]}
+            yield json.dumps(case), (case["at"], case.get("hidden")), (None, hidden)
+
+
+def splits(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
+    """15.12: which upstream a caller gets."""
+    weights, asked = None, []
+    for case in lines(folder / "splits.jsonl"):
+        if case["to"] != weights:
+            weights = case["to"]
+            some: dict[str, object] = {"hosts": {}}
+            upstreams = {name: some for name in weights if name != "hosts"}
+            routes = [{"name": case["route"], "to": weights}]
+            status, body = gateway.write({"routes": routes, "upstreams": upstreams})
+            assert status in (200, 201), body
+        headers = [[CALLER, case["caller"]]]
+        request = {"method": "GET", "host": f"{APP}.{BASE}", "target": "/", "headers": headers}
+        asked.append((case, gateway.ask(request)[0]))
+    log = gateway.logged([request_id for _, request_id in asked])
+    for case, request_id in asked:
+        yield json.dumps(case), case["upstream"], log[request_id]["upstream"]
+
+
+if __name__ == "__main__":
+    sys.exit(run((cases,), "./run cases routes", sys.argv[1:]))

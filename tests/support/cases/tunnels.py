@@ -1,0 +1,230 @@
+"""Cases of tunnels with the right answer: `./run cases tunnels DIR`.
+
+DIR holds gateway.json and files of cases, as tests/data/tunnels does. A file that is missing is
+left out. Ends with `N passed, N failed`.
+"""
+
+import asyncio
+import base64
+import json
+import math
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from smartgw.admission.callers import caller_of
+from smartgw.admission.strangers import StrangerLimit
+from smartgw.calls.body_reader import BadCall
+from smartgw.calls.held_body import HeldBody
+from smartgw.calls.requested_model import is_form, requested_model
+from smartgw.errors import Reason
+from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose
+from smartgw.models.salts import salts_of
+from smartgw.routing.tunnel_retries import (
+    Begun,
+    Elsewhere,
+    TunnelEvent,
+    TunnelRetry,
+    after_failure,
+)
+from smartgw.telemetry.outcomes import outcome_of
+from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.tunnel.judge import OpeningNonce, TunnelTrust, judge
+from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
+from smartgw_hosts.tunnel.tokens import EnrolmentToken
+from tests.support.cases.domains import Outcome, Part, lines, rows, run
+from tests.support.cases.models import Catalogues
+
+_NOW = 1_000.0
+_NAMES = FieldNames(lambda _: PASS)
+_READS = ("GET", "HEAD", "OPTIONS")
+_EVENTS = {
+    **{event.name.lower(): event for event in TunnelEvent},
+    **dict.fromkeys(("reset_internal", "reset_cancel"), TunnelEvent.RESET),
+}
+
+
+def openings(folder: Path) -> Iterator[Outcome]:
+    """13.3, 13.5: which openings are accepted, and the answer to others."""
+    if not (folder / "openings.jsonl").exists():
+        return
+    gateway = json.loads((folder / "gateway.json").read_text())
+    for case in lines(folder / "openings.jsonl"):
+        request = base64.b64decode(case["request"])
+        yield (
+            f"{case['id']}: {case['why']}",
+            case["answer"],
+            opened(gateway | case["with"], request),
+        )
+
+
+def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
+    """Return the answer to the bytes of an opening."""
+    nonce = None
+    if gateway["nonce"] is not None:
+        nonce = OpeningNonce(gateway["nonce"], _NOW - gateway["nonce_age"])
+        if gateway["nonce_used"]:
+            nonce.take(gateway["nonce"], _NOW)
+    head, _, rest = request.partition(b"\r\n\r\n")
+    try:
+        length = opening_length(parse_request(head, _NAMES, Bounds()))
+        opening = read_opening(rest, length)
+        admission = judge(opening, nonce, trust_of(gateway), _NOW, gateway["now"])
+    except OpeningRefused as refused:
+        return {"status": refused.status, "reason": refused.fault.value}
+    answer: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
+    return answer | ({"enrols": True} if admission.token else {})
+
+
+def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
+    """Return what a gateway of the cases knows."""
+    enrolments = {
+        one["host"]: Enrolment(
+            one["host"],
+            PublicKey.parse(one["key"]),
+            one["cluster"],
+            tuple(one["apps"]),
+            one["expires"],
+        )
+        for one in gateway["enrolments"]
+    }
+    tokens = {
+        one["id"]: EnrolmentToken(
+            one["id"], one["sha256"], tuple(one["apps"]), one["uses"], one["expires"], one["prefix"]
+        )
+        for one in gateway["tokens"]
+    }
+    return TunnelTrust(
+        cluster=gateway["cluster"],
+        names=frozenset(gateway["names"]),
+        enrolments=None if gateway["state"] == "unknown" else enrolments,
+        boots=gateway["boots"],
+        tokens=tokens,
+        can_store=gateway["state"] == "there",
+    )
+
+
+def retries(folder: Path) -> Iterator[Outcome]:
+    """13.9: what follows when a tunnel fails a request."""
+    for request, event, body, began, left, attempt, others, budget, then, why in rows(
+        folder / "retries.tsv"
+    ):
+        method, _, model = request.partition(" ")
+        found = after_failure(
+            _EVENTS[event],
+            read=method in _READS or bool(model),
+            replayable=body != "gone",
+            begun={"no": Begun.NOTHING, "1xx": Begun.INTERIM, "yes": Begun.FINAL}[began],
+            attempts=int(attempt),
+            elsewhere=Elsewhere.NOBODY if others == "none" else Elsewhere[others.upper()],
+            budget=budget == "yes",
+        )
+        yield f"{request} {event}: {why}", then, _told(found, method, left)
+
+
+def _told(found: TunnelRetry, method: str, left: str) -> str:
+    """Return what follows as the cases have it."""
+    if found is TunnelRetry.SATURATED:
+        return "503:saturated"
+    if found not in (TunnelRetry.NOT_BEGUN, TunnelRetry.FAILED):
+        return found.name.lower()
+    if method in _READS:
+        return "502"
+    return f"502:{'none' if found is TunnelRetry.NOT_BEGUN else left}"
+
+
+def callers(folder: Path) -> Iterator[Outcome]:
+    """13.12: strangers are bounded, hosts are not."""
+    for case in lines(folder / "callers.jsonl"):
+        limit = StrangerLimit()
+        wanted = [event[3] for event in case["events"]]
+        got = [_opening_of(limit, *event[:3]) for event in case["events"]]
+        yield f"{case['id']}: {case['why']}", wanted, got
+
+
+def _opening_of(limit: StrangerLimit, now: float, address: str, kind: str) -> int | list[int]:
+    """Return the status of an opening, with Retry-After for 429."""
+    caller = caller_of(address)
+    wait = limit.wait(caller, now, known=kind != "stranger")
+    if wait:
+        return [429, math.ceil(wait)]
+    limit.judged(caller, now, good=kind == "good")
+    return 101 if kind == "good" else 403
+
+
+def bodies(folder: Path) -> Iterator[Outcome]:
+    """13.15: which model a call asks for."""
+    for case in lines(folder / "bodies.jsonl"):
+        body, kind = base64.b64decode(case["body"]), case["content_type"].encode()
+        try:
+            held = HeldBody(is_json=not is_form(kind))
+            held.feed(body)
+            held.finish()
+            model = requested_model(held, kind, case["default"])
+            answer: dict[str, Any] = {"model": model}
+        except BadCall:
+            answer = {"status": 400, "reason": "bad_call"}
+        yield f"{case['id']}: {case['why']}", case["answer"], answer
+
+
+def draws(folder: Path) -> Iterator[Outcome]:
+    """13.17: deployments are drawn by weight from those that can serve."""
+    for deployments, can_serve, number, wanted in rows(folder / "draws.tsv"):
+        parts = [part.split(":") for part in deployments.split()]
+        made = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
+        serving = {name: Standing.AWAY for name, _ in parts}
+        serving |= dict.fromkeys(can_serve.replace("-", "").split(), Standing.SERVING)
+        found = choose(
+            Catalogue({"m": made}),
+            "m",
+            serving.__getitem__,
+            float(number),
+        )
+        got = found.deployment_id if isinstance(found, Deployment) else "-"
+        yield f"{deployments} of {can_serve} at {number}", wanted, got
+
+
+def salts(folder: Path) -> Iterator[Outcome]:
+    """13.19: the salts of a catalogue."""
+    path = folder / "salts.json"
+    for case in json.loads(path.read_text()) if path.exists() else ():
+        identity = Identity.from_seed(bytes.fromhex(case["identity_seed"]))
+        found = salts_of(identity, case["app_id"])
+        yield f"salts of {case['app_id'][:40]}", (case["cache"], case["media"]), found
+
+
+def outcomes(folder: Path) -> Iterator[Outcome]:
+    """13.21: each request has one outcome."""
+    for status, reason, wanted, why in rows(folder / "outcomes.tsv"):
+        known = None if reason == "-" else Reason(reason)
+        yield f"{status} {reason}: {why}", wanted, outcome_of(int(status), known).value
+
+
+def models(folder: Path) -> Iterator[Outcome]:
+    """13.14, 13.16, 13.17: who gets the calls of catalogues, and what is answered to others."""
+
+    async def found() -> list[Outcome]:
+        gateway = Catalogues(json.loads((folder / "catalogues.json").read_text()))
+        return [
+            (f"{case['id']}: {case['why']}", case["answer"], _answered(case, gateway.call(case)))
+            for case in lines(folder / "models.jsonl")
+        ]
+
+    if (folder / "models.jsonl").exists():
+        yield from asyncio.run(found())
+
+
+def _answered(case: Mapping[str, Any], got: dict[str, Any]) -> Any:
+    """Return the answer as the cases have it, where any of some deployments is right."""
+    chosen = got.get("deployment")
+    return case["answer"] if chosen in case["answer"].get("deployments", ()) else got
+
+
+PARTS: tuple[Part, ...] = (openings, retries, callers, bodies, draws, salts, outcomes, models)
+
+
+if __name__ == "__main__":
+    sys.exit(run(PARTS, "./run cases tunnels", sys.argv[1:]))

@@ -1,0 +1,87 @@
+"""Pebble, the ACME authority that Let's Encrypt tests clients with."""
+
+import json
+import re
+import ssl
+import time
+import urllib.request
+from pathlib import Path
+
+from cryptography import x509
+
+from smartgw_certs.local import new_authority
+from tests.support.servers import Server, find_binary, free_port
+
+
+class Pebble(Server):
+    """`dns_port`: of the DNS server that it asks, 0 for the system's."""
+
+    def __init__(self, *, dns_port: int = 0, **variables: str) -> None:
+        super().__init__()
+        self._management = free_port()
+        self._dns_port = dns_port
+        self._variables = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "15", **variables}
+        authority = new_authority("pebble's listener", "localhost", time.time())
+        chain, key = authority.sign(["localhost"], time.time())
+        for name, content in (("ca.pem", authority.root), ("site.pem", chain), ("site.key", key)):
+            (self.folder / name).write_bytes(content)
+        self._settings: dict[str, str | int] = {
+            "listenAddress": f"127.0.0.1:{self.port}",
+            "managementListenAddress": f"127.0.0.1:{self._management}",
+            "certificate": str(self.folder / "site.pem"),
+            "privateKey": str(self.folder / "site.key"),
+            "httpPort": 80,
+            "tlsPort": 443,
+        }
+
+    def look_at(self, http_port: int) -> None:
+        """Look for answers of http-01 there; before it starts."""
+        self._settings["httpPort"] = http_port
+
+    @property
+    def directory(self) -> str:
+        """The URL that clients begin with."""
+        return f"https://localhost:{self.port}/dir"
+
+    @property
+    def ca_file(self) -> Path:
+        """Whom its own HTTPS is checked by."""
+        return self.folder / "ca.pem"
+
+    def root(self) -> bytes:
+        """Whom the certificates that it signs are checked by, PEM."""
+        return self._get(f"https://localhost:{self._management}/roots/0")
+
+    def orders(self) -> int:
+        """How many orders it was given."""
+        return self.log().count('Added order "')
+
+    def issued(self) -> list[str]:
+        """The serial numbers of the certificates that it has signed."""
+        return re.findall(r"Issued certificate serial (\w+)", self.log())
+
+    def signed(self, serial: str) -> str:
+        """The hostname of one of them, without that of a wildcard."""
+        status = self._get(f"https://localhost:{self._management}/cert-status-by-serial/{serial}")
+        found = x509.load_pem_x509_certificate(json.loads(status)["Certificate"].encode())
+        names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return names.get_values_for_type(x509.DNSName)[-1].removeprefix("*.")
+
+    def command(self) -> list[str]:
+        words = [f"{name}={value}" for name, value in self._variables.items()]
+        dns = ["-dnsserver", f"127.0.0.1:{self._dns_port}"] if self._dns_port else []
+        binary = find_binary("pebble", "SMARTGW_PEBBLE")
+        (self.folder / "pebble.json").write_text(json.dumps({"pebble": self._settings}))
+        return ["env", *words, binary, "-config", str(self.folder / "pebble.json"), *dns]
+
+    def ready(self) -> bool:
+        try:
+            return bool(self._get(self.directory))
+        except OSError:
+            return False
+
+    def _get(self, url: str) -> bytes:
+        context = ssl.create_default_context(cafile=self.ca_file)
+        with urllib.request.urlopen(url, context=context, timeout=5) as answer:
+            found: bytes = answer.read()
+        return found

@@ -1,0 +1,27 @@
+"""Runs `smartgw host` in tests."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+BARE = ("pydantic", "aiohttp", "uvloop", "idna", "redis", "acme", "dns")
+
+
+@contextmanager
+def host(*argv: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
+    """The command on a bare install, in a process of its own."""
+    blocked = "".join(f"sys.modules[{name!r}] = None; " for name in BARE)
+    program = f"import sys; {blocked}from smartgw.__main__ import main; sys.exit(main())"
+    process = subprocess.Popen(
+        [sys.executable, "-c", program, "host", *argv],
+        env={**os.environ, **environment},
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.communicate()

@@ -1,0 +1,31 @@
+"""Sends a burst of concurrent requests to several gateways."""
+
+from __future__ import annotations
+
+import threading
+
+from tests.support.gateway import Gateway, Host
+
+
+def at_once(gateways: list[Gateway], host: Host, caller: str, callers: int, each: int) -> list[int]:
+    """Have so many clients ask at once, each on a connection of its own; returns the statuses."""
+    found: list[int] = []
+    lock = threading.Lock()
+    request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{caller}\r\n\r\n".encode()
+
+    def run(gateway: Gateway) -> None:
+        with gateway.downstream() as client:
+            for _ in range(each):
+                client.send(request)
+                status = client.answer().status
+                with lock:
+                    found.append(status)
+
+    threads = [
+        threading.Thread(target=run, args=(gateways[n % len(gateways)],)) for n in range(callers)
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return found

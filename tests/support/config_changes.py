@@ -1,0 +1,72 @@
+"""Gateways of one shared state, and changes whose effect a client can see."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, wait_until
+from tests.support.servers import Nats
+
+CHANGES = "/api/v3/changes?wait=60"
+ROLLBACKS = "/api/v3/rollbacks?wait=60"
+
+
+@contextmanager
+def sharing(folder: Path, *settings: Config, nats: Nats | None = None) -> Iterator[list[Gateway]]:
+    """Start gateways `gw-0`, `gw-1` and so on, each with folders for its state and plugins."""
+    server = nats or Nats(jetstream=True).start()
+    cluster = Cluster(nats=server, enrolled=1)
+    try:
+        made = [Gateway(cluster, own(folder, f"gw-{n}", one)) for n, one in enumerate(settings)]
+        cluster.start(*made)
+        wait_until(lambda: all(len(reported(one)) == len(made) for one in made), what="reports")
+        yield made
+    finally:
+        cluster.stop()
+        server.stop()
+
+
+def own(folder: Path, name: str, settings: Config) -> Config:
+    """The settings of a gateway whose files are in `folder / name`."""
+    (folder / name / "plugins").mkdir(parents=True)
+    state: Any = settings.get("state", {})
+    processes: Any = settings.get("processes", {})
+    return {
+        "gateway": name,
+        "plugins": {"dir": str(folder / name / "plugins")},
+        "log": {"audit": str(folder / name / "audit.log")},
+        **settings,
+        "processes": {"unready_wait": 0, **processes},
+        "state": {"bucket": "smartgw", "dir": str(folder / name / "state"), **state},
+    }
+
+
+def call(gateway: Gateway, method: str, path: str, body: object = None, status: int = 200) -> Any:
+    """The answer of the API, or its error, which must have this status."""
+    found, text = gateway.internal(path, method, body)
+    assert found == status, text
+    answer = json.loads(text or "{}")
+    return answer.get("error", answer)
+
+
+def apply(gateway: Gateway, status: int = 200, **change: object) -> Any:
+    """Apply a change, and wait for all gateways."""
+    return call(gateway, "POST", CHANGES, change, status)
+
+
+def reported(gateway: Gateway) -> dict[str, Any]:
+    """The reports that a gateway has, by the id of their gateway."""
+    return {one["gateway"]: one for one in call(gateway, "GET", "/api/v3/gateways")["gateways"]}
+
+
+def saying(text: object, *before: object) -> dict[str, Any]:
+    """Rules by which the gateway itself answers with a text, after some plugins."""
+    return {"plugins": [*before, {"respond": {"status": 200, "body": str(text)}}]}
+
+
+def said(gateway: Gateway, app: str) -> str:
+    """What a client gets from an app: that text, or the status."""
+    answer = gateway.ask(f"{app}.{BASE_DOMAIN}")
+    return answer.body.decode().strip() if answer.status == 200 else str(answer.status)

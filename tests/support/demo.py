@@ -1,0 +1,104 @@
+"""The real demo, for tests: `smartgw demo` in a folder of its own, and what must end with it.
+
+Owns how it is started and killed, and how its apps are asked. Asserts nothing.
+"""
+
+import http.client
+import json
+import socket
+import time
+from pathlib import Path
+from typing import Any, Self
+
+from tests.support.programs import SMARTGW, Program
+from tests.support.servers import PATIENCE, alive, command
+
+
+class Demo:
+    """One `smartgw demo` in a folder, on free ports; killed at the end of the block."""
+
+    def __init__(self, folder: Path, *options: str) -> None:
+        self.folder = folder
+        self.lines: list[str] = []
+        self.process = Program([*SMARTGW, "demo", "--dir", str(folder), *options])
+
+    def ready(self) -> Self:
+        for line in self.process.stdout:
+            self.lines.append(line)
+            if line == "READY\n":
+                return self
+        raise AssertionError(f"no READY: {''.join(self.lines)}\n{self.process.errors}")
+
+    def facts(self) -> dict[str, Any]:
+        facts: dict[str, Any] = json.loads((self.folder / "demo.json").read_bytes())
+        return facts
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *of: object) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+
+def pids(facts: dict[str, Any]) -> list[int]:
+    found: list[int] = []
+    for cluster in facts["clusters"]:
+        of = cluster["pids"]
+        found += [*of["gateway"], of["nats"], of["valkey"], *of["hosts"].values()]
+    return found
+
+
+def is_open(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host, int(port)), timeout=1).close()
+    except OSError:
+        return False
+    return True
+
+
+def left_by(facts: dict[str, Any]) -> list[str]:
+    """The processes and ports that a demo has left behind; what is left, is left for ever."""
+    addresses = [c[key] for c in facts["clusters"] for key in ("http", "internal", "nats")]
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        left = [f"process {pid}: {command(pid)}" for pid in pids(facts) if alive(pid)]
+        left += [f"port {address}" for address in addresses if is_open(address)]
+        if not left or time.monotonic() > deadline:
+            return left
+        time.sleep(0.02)
+
+
+def ask(
+    facts: dict[str, Any],
+    path: str,
+    method: str = "GET",
+    *,
+    app: str = "shop",
+    body: bytes = b"",
+    by: int = 0,
+) -> tuple[int, bytes]:
+    """Status and body of the answer of an app; `by`: the number of the cluster that is asked."""
+    status, content, _ = ask_fully(facts, path, method, app=app, body=body, by=by)
+    return status, content
+
+
+def ask_fully(
+    facts: dict[str, Any],
+    path: str,
+    method: str = "GET",
+    *,
+    app: str = "shop",
+    body: bytes = b"",
+    by: int = 0,
+) -> tuple[int, bytes, http.client.HTTPMessage]:
+    """Status, body and header of the answer of an app."""
+    connection = http.client.HTTPConnection(facts["clusters"][by]["http"], timeout=PATIENCE)
+    try:
+        headers = {"Host": f"{app}.{facts['base_domain']}"}
+        connection.request(method, path, body=body or None, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read(), response.headers
+    finally:
+        connection.close()

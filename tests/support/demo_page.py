@@ -1,0 +1,46 @@
+"""Drives the demo app's page in a real browser."""
+
+from __future__ import annotations
+
+import sys
+
+from tests.support.browser import Page
+from tests.support.gateway import Cluster, Gateway, seed_file
+from tests.support.servers import Server
+
+
+class DemoHost(Server):
+    """One host of the demo: its app with the SDK in it."""
+
+    def __init__(self, cluster: Cluster, host_id: str, app: str, gateway: Gateway) -> None:
+        super().__init__()
+        self.cluster, self.host_id, self.app, self.gateway = cluster, host_id, app, gateway
+        self.key = seed_file(self.folder / "host.seed", host_id)
+
+    def command(self) -> list[str]:
+        return [
+            *(sys.executable, "-m", "smartgw.demo.app", "--cluster", self.cluster.cluster_id),
+            *("--host-id", self.host_id, "--key", str(self.key), "--app", self.app),
+            *("--bus", self.cluster.nats.url, "--state", str(self.folder)),
+        ]
+
+    def ready(self) -> bool:
+        return self.gateway.state(self.host_id) == "healthy"
+
+
+async def use(page: Page, host: DemoHost) -> None:
+    """Do all that the demo page offers."""
+    facts = await page.until("document.querySelector('dl')?.innerText")
+    assert host.host_id in facts
+    assert "127.0.0.1" in facts
+    assert await page.until("document.getElementById('sse-state').textContent == 'connected'")
+    assert await page.until("document.querySelectorAll('#sse li').length >= 2")
+    assert await page.until("document.getElementById('ws-state').textContent == 'connected'")
+    await page.evaluate("document.getElementById('text').value = 'grüße'")
+    await page.evaluate("document.getElementById('say').requestSubmit()")
+    assert await page.until("document.querySelector('#ws li')?.textContent == 'echo: grüße'")
+    await page.evaluate("document.getElementById('add').requestSubmit()")
+    assert await page.until("document.getElementById('count').textContent == '1'")
+    # chunked streaming up and down, and that nothing failed on the way
+    fetched = "fetch('/bytes/3000000').then(r => r.arrayBuffer()).then(b => b.byteLength)"
+    assert await page.evaluate(fetched) == 3_000_000

@@ -1,0 +1,326 @@
+"""Knot, BIND, NSD and PowerDNS as secondaries, and gateways as their primaries.
+
+`advised` returns the part of each configuration that docs/dns.md shows. The rest only confines a
+server to its folder and port.
+"""
+
+import abc
+import base64
+import contextlib
+import hashlib
+import json
+import sqlite3
+import subprocess
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import dns.exception
+import dns.message
+import dns.query
+import dns.tsig
+
+from smartgw.cli.endpoint import ApiEndpoint, ask_any
+from smartgw_dns.authority import serial_in
+from tests.support.dns.resolvers import Resolver
+from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns
+from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
+from tests.support.servers import PATIENCE, Nats, free_port
+
+CATALOG = "catalog.invalid"
+Addresses = Sequence[tuple[str, int]]
+
+
+def secret_of(name: str) -> str:
+    """The secret of a key in base64."""
+    return base64.b64encode(hashlib.sha256(name.encode()).digest()).decode()
+
+
+def key_of(name: str) -> dns.tsig.Key:
+    """The key with this name."""
+    return dns.tsig.Key(name, secret_of(name))
+
+
+def secondary_table(folder: Path, name: str, *addresses: str, **more: object) -> dict[str, object]:
+    """A table `[[dns.secondary]]`, with the file of its key."""
+    path = folder / f"{name}.key"
+    path.touch(0o600)
+    path.write_text(f"{secret_of(name)}\n")
+    return {"addresses": [*addresses], "key_name": name, "key_file": str(path), **more}
+
+
+def ask(port: int, name: str, rdtype: str, *, dnssec: bool = False) -> dns.message.Message:
+    """Ask a server on loopback."""
+    question = dns.message.make_query(name, rdtype, flags=0, want_dnssec=dnssec)
+    for _ in range(10):
+        # NSD drops queries while it reloads.
+        with contextlib.suppress(dns.exception.Timeout):
+            return dns.query.udp_with_fallback(question, "127.0.0.1", 1, port)[0]
+    return dns.query.tcp(question, "127.0.0.1", PATIENCE, port)
+
+
+def serial_at(port: int, zone: str) -> int | None:
+    """The serial of a zone at a server, or None."""
+    return serial_in(ask(port, zone, "SOA"))
+
+
+def transferred(port: int, zone: str, key: str, serial: int | None = None) -> list[str]:
+    """The records of an AXFR, or of an IXFR from `serial`, as `dig` verifies and prints them."""
+    kind = "AXFR" if serial is None else f"IXFR={serial}"
+    argv = ["dig", "@127.0.0.1", "-p", str(port), "-y", f"hmac-sha256:{key}:{secret_of(key)}"]
+    argv += [zone, kind, "+noall", "+answer", "+time=50"]
+    lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert not any(line.startswith(";") for line in lines), lines[-3:]
+    return [" ".join(line.split()) for line in lines]
+
+
+class Follower(Authoritative):
+    """A secondary of the gateways at `ports`. Without a catalog zone, it has the `listed` zones."""
+
+    name: str
+    catalog = True
+    primary = notified = "127.0.0.1"
+
+    def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
+        super().__init__({})
+        primaries = [(self.primary.format(number), port) for number, port in enumerate(ports, 1)]
+        self.text = self.advised(primaries, self.name, secret_of(self.name), listed)
+
+    @staticmethod
+    @abc.abstractmethod
+    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+        """What makes it a secondary."""
+
+    def ready(self) -> bool:
+        with contextlib.suppress(dns.exception.DNSException, OSError):
+            dns.query.udp(dns.message.make_query("none.", "SOA"), self.address, 0.2, self.port)
+            return True
+        return False
+
+
+class KnotFollower(Follower, Knot):
+    name = "knot"
+
+    @staticmethod
+    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+        return f"""\
+key:
+  - id: {key}
+    algorithm: hmac-sha256
+    secret: {secret}
+remote:
+  - id: gateways
+    address: [{", ".join(f"{host}@{port}" for host, port in primaries)}]
+    key: {key}
+acl:
+  - id: gateways
+    key: {key}
+    action: notify
+template:
+  - id: member
+    master: gateways
+    acl: gateways
+zone:
+  - domain: {CATALOG}
+    template: member
+    catalog-role: interpret
+    catalog-template: member
+"""
+
+    def command(self) -> list[str]:
+        argv = Knot.command(self)
+        confined = Path(argv[-1]).read_text().partition("template:")[0]
+        files = f'id: member\n    storage: "{self.folder}"\n'
+        log = "log:\n  - target: stderr\n    any: info\n"
+        self.write("knot.conf", confined + log + self.text.replace("id: member\n", files))
+        return argv
+
+
+class BindFollower(Follower, Bind):
+    name = "bind"
+
+    @staticmethod
+    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+        listed = " ".join(f"{host} port {port} key {key};" for host, port in primaries)
+        return f"""\
+key {key} {{ algorithm hmac-sha256; secret "{secret}"; }};
+primaries gateways {{ {listed} }};
+zone "{CATALOG}" {{ type secondary; primaries {{ gateways; }}; allow-query {{ key {key}; }}; }};
+options {{
+    allow-notify {{ key {key}; }};
+    serial-query-rate 1000;
+    catalog-zones {{
+        zone "{CATALOG}" default-primaries {{ gateways; }} min-update-interval 1;
+    }};
+}};
+"""
+
+    def command(self) -> list[str]:
+        argv = Bind.command(self)
+        confined = Path(argv[-1]).read_text().removeprefix("options {")
+        self.write("named.conf", self.text.removesuffix("};\n") + confined)
+        return argv
+
+
+class NsdFollower(Follower, Nsd):
+    name = "nsd"
+    catalog = False
+
+    @staticmethod
+    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+        text = f'key:\n  name: {key}\n  algorithm: hmac-sha256\n  secret: "{secret}"\n'
+        text += "pattern:\n  name: gateways\n"
+        for host, port in primaries:
+            text += f"  allow-notify: {host} {key}\n  request-xfr: {host}@{port} {key}\n"
+        return text + "".join(f"zone:\n  name: {z}\n  include-pattern: gateways\n" for z in zones)
+
+    def command(self) -> list[str]:
+        argv = Nsd.command(self)
+        self.write("nsd.conf", Path(argv[-1]).read_text() + self.text)
+        return argv
+
+
+class PdnsFollower(Follower, Pdns):
+    """PowerDNS with SQLite. It takes whole zones: after an IXFR, 4.7 denies the new names."""
+
+    name = "pdns"
+    catalog = False
+    # It tells its primaries apart by their addresses alone.
+    primary, notified = "127.0.1.{}", "127.0.1.250"
+    settings = "secondary=yes\ndname-processing=yes\n"
+
+    @staticmethod
+    def advised(primaries: Addresses, key: str, secret: str, zones: Sequence[str]) -> str:
+        listed = " ".join(f"{host}:{port}" for host, port in primaries)
+        return f"pdnsutil import-tsig-key {key} hmac-sha256 {secret}\n" + "".join(
+            f"pdnsutil create-secondary-zone {zone} {listed}\n"
+            f"pdnsutil activate-tsig-key {zone} {key} secondary\n"
+            for zone in zones
+        )
+
+    def command(self) -> list[str]:
+        argv, database = Pdns.command(self), self.folder / "zones.db"
+        confined = (self.folder / "pdns.conf").read_text().split("\n", 2)[2]
+        confined = confined.replace(self.address, f"{self.address},{self.notified}")
+        store = f"launch=gsqlite3\ngsqlite3-database={database}\ngsqlite3-dnssec=yes\n"
+        caches = "zone-metadata-cache-ttl=0\ndnssec-key-cache-ttl=0\nloglevel=6\n"
+        self.write("pdns.conf", store + confined + caches + self.settings)
+        if not database.exists():
+            schema = Path("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")
+            with contextlib.closing(sqlite3.connect(database)) as connection:
+                connection.executescript(schema.read_text())
+                lines = [*map(str.split, self.text.splitlines())]
+                for program, *words in lines[:3]:
+                    subprocess.run([program, argv[-1], *words], check=True, capture_output=True)
+                # Further zones copy the rows of the first, since each command is slow to start.
+                connection.executemany(
+                    "insert into domains (name, master, type) "
+                    "select ?, master, type from domains where id = 1",
+                    [(words[2].rstrip("."),) for words in lines[3::2]],
+                )
+                connection.executescript(
+                    "insert into domainmetadata (domain_id, kind, content) select d.id, kind, "
+                    "content from domains d, domainmetadata where d.id > 1"
+                )
+        return argv
+
+
+FOLLOWERS: tuple[type[Follower], ...] = (KnotFollower, BindFollower, NsdFollower, PdnsFollower)
+
+
+@dataclass
+class Primaries:
+    """Gateways that serve DNS at `ports`, and their secondaries. The key `dig` has all zones."""
+
+    gateways: list[Gateway]
+    ports: list[int]
+    followers: list[Follower]
+
+    def call(self, method: str, path: str, body: Any = None, at: int = 0) -> Any:
+        """The body of a successful call below /api/v3/dns/zones. Text is a master file."""
+        gateway = self.gateways[at]
+        endpoint = ApiEndpoint(
+            f"127.0.0.1:{gateway.internal_port}", gateway.operator_token(), PATIENCE
+        )
+        fields = {"Content-Type": "text/dns"} if isinstance(body, str) else {}
+        if "/file" in path and method == "GET":
+            fields = {"Accept": "text/dns"}
+        sent = body.encode() if isinstance(body, str) else body
+        for _ in range(10):
+            answer = ask_any([endpoint], method, f"/api/v3/dns/zones/{path}", sent, fields)[1]
+            if answer.status != 503:
+                break
+            # A crowded machine can stall NATS. A client then repeats its call (contract 7.5).
+            print("repeated:", method, path, answer.body)
+            time.sleep(1)
+        assert answer.status < 300, json.dumps(answer.body)
+        return answer.body
+
+    def settled(self, zone: str, at: int = 0, within: float = PATIENCE) -> None:
+        """Wait until all running servers have the version of one gateway, or lack the zone too."""
+        ports = [port for port, one in zip(self.ports, self.gateways, strict=True) if one.running]
+
+        def late() -> list[str]:
+            wanted = serial_at(self.ports[at], zone)
+            return [f"port {port}" for port in ports if serial_at(port, zone) != wanted] + [
+                f"{one.name} lacks {zone} {wanted}: {one.log()[-1500:]}"
+                for one in self.followers
+                if (one.catalog or zone in one.text) and serial_at(one.port, zone) != wanted
+            ]
+
+        wait_until(lambda: not late(), within, what=lambda: "\n".join(late()))
+
+    def metric(self, name: str) -> list[float]:
+        """The value of a metric at each running gateway."""
+        pages = (one.internal("/metrics")[1].decode() for one in self.gateways if one.running)
+        return [float(page.partition(f"\n{name} ")[2].split()[0]) for page in pages]
+
+    def transfers(self, outcome: str) -> int:
+        """How many transfers of all gateways had this outcome."""
+        return int(sum(self.metric(f'smartgw_dns_transfers_total{{outcome="{outcome}"}}')))
+
+
+@contextlib.contextmanager
+def primaries(
+    count: int,
+    zones: Mapping[str, str],
+    kinds: Sequence[type[Follower]] = FOLLOWERS,
+    **settings: Any,
+) -> Iterator[Primaries]:
+    """Run gateways with these master files, and secondaries that have them."""
+    ports = [free_port() for _ in range(count)]
+    with Nats(jetstream=True) as nats, contextlib.ExitStack() as stack:
+        followers = [kind(ports, [*zones]) for kind in kinds]
+        tables = [secondary_table(nats.folder, "dig")]
+        for one in followers:
+            stack.callback(one.stop)
+            stack.callback(one.terminate)
+            which = {"catalog": CATALOG} if one.catalog else {"zones": [*zones]}
+            tables.append(
+                secondary_table(nats.folder, one.name, f"{one.notified}:{one.port}", **which)
+            )
+        resolver = Resolver(dns.message.make_response)
+        stack.callback(resolver.close)
+        shared = {
+            "state": {"bucket": "smartgw"},
+            "vault": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
+            "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
+            **settings,
+        }
+        cluster = Cluster(nats=nats, enrolled=1)
+        stack.callback(cluster.stop)
+        served = [
+            {"listen": [f"127.0.0.1:{port}", f"127.0.1.{n}:{port}"], "rate": 0, "secondary": tables}
+            for n, port in enumerate(ports, 1)
+        ]
+        gateways = cluster.start(*(Gateway(cluster, {**shared, "dns": one}) for one in served))
+        made = Primaries(gateways, ports, followers)
+        for zone, text in zones.items():
+            made.call("PUT", f"{zone}/file", text)
+        for one in followers:
+            one.start()
+        for zone in zones:
+            made.settled(zone, within=PATIENCE + len(zones))  # they load in any order
+        yield made

@@ -1,0 +1,88 @@
+"""BIND's validators as judges of signed zones: `dnssec-verify`, `delv` and `named`.
+
+An anchor is the rdata of a DS record as text.
+"""
+
+import socket
+import struct
+import subprocess
+import tempfile
+from collections.abc import Mapping
+
+import dns.flags
+import dns.message
+import dns.query
+import dns.rdatatype
+
+from tests.support.dns.servers import system
+from tests.support.dns.zones import wire
+from tests.support.servers import PATIENCE, Server
+
+
+def zone_faults(zone: str, text: str) -> str:
+    """What `dnssec-verify` finds in a signed master file; empty if it is valid and complete."""
+    return _run(text, "dnssec-verify", "-q", "-z", "-o", zone)
+
+
+def delv(port: int, zone: str, anchor: str, name: str, rdtype: str) -> bool:
+    """Whether `delv` validates the answer of a server."""
+    argv = ("delv", "@127.0.0.1", "-p", str(port), f"+root={zone}", "-q", name, "-t", rdtype, "-a")
+    said = _run(_anchors({zone: anchor}), *argv, always=True)
+    failed = [line for line in said.splitlines() if "failed" in line and "ncache" not in line]
+    return "fully validated" in said and not failed and "unsigned" not in said
+
+
+def ask_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
+    """The unparsed answer to a UDP query with RD and DO. dnspython takes longer than the server."""
+    head = struct.pack("!6H", 1, dns.flags.RD, 1, 0, 0, 1)
+    kind = dns.rdatatype.from_text(rdtype)
+    tail = struct.pack("!HHxHHIH", kind, 1, dns.rdatatype.OPT, payload, dns.flags.DO, 0)
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PATIENCE)
+        sock.sendto(head + wire(name) + tail, ("127.0.0.1", port))
+        return sock.recv(65_535)
+
+
+def _run(text: str, *argv: str, always: bool = False) -> str:
+    with tempfile.NamedTemporaryFile("w") as file:
+        file.write(text)
+        file.flush()
+        done = subprocess.run([*argv, file.name], capture_output=True, text=True)
+    return (
+        f"exit {done.returncode}: {done.stdout}{done.stderr}" if done.returncode or always else ""
+    )
+
+
+def _anchors(anchors: Mapping[str, str]) -> str:
+    lines = ('"{}" static-ds {} {} {} "{}";'.format(z, *ds.split()) for z, ds in anchors.items())
+    return f"trust-anchors {{ {' '.join(lines)} }};\n"
+
+
+class Validator(Server):
+    """A validating `named` that asks only the server at `upstream` on loopback."""
+
+    def __init__(self, upstream: int, anchors: Mapping[str, str]) -> None:
+        super().__init__()
+        stub = 'zone "{}" {{ type static-stub; server-addresses {{ 127.0.0.1; }}; }};\n'
+        (self.folder / "named.conf").write_text(
+            f"""options {{ directory "{self.folder}"; pid-file none; session-keyfile none;
+port {upstream}; listen-on port {self.port} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }};
+blackhole {{ !127.0.0.1; any; }}; dnssec-validation yes; synth-from-dnssec no;
+qname-minimization off; empty-zones-enable no; trust-anchor-telemetry no; }};
+controls {{ }};
+{_anchors(anchors)}{"".join(map(stub.format, anchors))}"""
+        )
+
+    def command(self) -> list[str]:
+        return [system("named"), "-4", "-g", "-n", "1", "-c", str(self.folder / "named.conf")]
+
+    def ready(self) -> bool:
+        return " running\n" in self.log()
+
+    def validates(self, name: str, rdtype: str) -> bool:
+        """Whether it has an authenticated answer."""
+        flags = int.from_bytes(ask_raw(self.port, name, rdtype, 1_232)[2:4])
+        if flags & dns.flags.TC:
+            question = dns.message.make_query(name, rdtype, want_dnssec=True)
+            flags = dns.query.tcp(question, "127.0.0.1", PATIENCE, self.port).flags
+        return bool(flags & dns.flags.AD)

@@ -1,0 +1,27 @@
+"""A store in memory that watchers of domains follow."""
+
+from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.state.desired import StateDifference, Stored
+from smartgw.state.domain_records import DomainClaim, DomainProber
+from smartgw.state.durable import NameTaken
+from smartgw.state.records import Record, key_of
+from tests.support.api.stores import MemoryStore
+
+
+class FollowedStore(MemoryStore):
+    """Tells `watchers` of each change, as the gateway does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watchers: list[DomainWatcher] = []
+
+    async def write(self, record: Record, expect: int | None = None) -> Stored:
+        if isinstance(record, DomainClaim) and record.served:
+            holder = self.desired.holder(record.domain)
+            if holder not in (None, record.app_id):
+                raise NameTaken(record.domain, holder)
+        stored = await super().write(record, expect)
+        if isinstance(record, DomainClaim | DomainProber):
+            for watcher in self.watchers:
+                watcher.follow(self.desired, StateDifference(domains=frozenset((key_of(record),))))
+        return stored

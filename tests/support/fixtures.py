@@ -1,0 +1,58 @@
+"""Shared fixtures. Each test file gets its own cluster and gateway, so files stay independent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.browser import Chromium
+from tests.support.gateway import Cluster, Gateway, Host, MakeHost
+from tests.support.servers import PATIENCE
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """A cluster with a bus and no gateway yet; the tests of a file share it."""
+    cluster = Cluster()
+    try:
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster) -> Gateway:
+    """The gateway with default deadlines that the tests of a file share."""
+    return cluster.gateway()
+
+
+@pytest.fixture
+def make_host(cluster: Cluster) -> Iterator[MakeHost]:
+    """`cluster.host(...)` for hosts that leave when the test ends."""
+    made: list[Host] = []
+
+    def make(*arguments: Any, **options: Any) -> Host:
+        host = cluster.host(*arguments, **options)
+        made.append(host)
+        return host
+
+    yield make
+    for host in made:
+        host.stop()
+
+
+@pytest.fixture
+def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For stores in this process whose bus never freezes: a slow machine is no store that fails."""
+    for name in ("store.LONGEST", "store.ANSWER_TIMEOUT", "follow.ANSWER_TIMEOUT", "follow.SILENT"):
+        monkeypatch.setattr(f"smartgw.state.{name}", PATIENCE)
+    monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Chromium]:
+    """A browser; the test is skipped where none is installed."""
+    with Chromium() as browser:
+        yield browser

@@ -1,0 +1,336 @@
+"""How much work an input makes, in plain requests: what measures those of
+tests/support/fuzzing/costly_inputs.py.
+
+Owns the meters, each of which knows one way in, and what is too much: more than 45 plain requests,
+or more than twice the work for twice the bytes. CPU time alone counts, of which a busy machine
+makes no more than it has to: so the least of several measurements is taken.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from smartgw.callers.key_set import KeySet
+from smartgw.callers.tokens import Issuer, Role, bearer, judge
+from smartgw.proxy.sticky import Callers, without_ours
+from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
+from smartgw.routing.snapshot import VirtualHost
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.records import encode, register
+from smartgw.transport.headers import request_names
+from smartgw_dns.respond import Responder
+from smartgw_dns.transfers.primary import Primary
+from smartgw_dns.transfers.secondary import Secondary
+from smartgw_dns.zones import master
+from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.syntax import MessageRefused
+from smartgw_hosts.protocol import messages
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.identity import encode64
+from smartgw_hosts.registry.pool import Pool
+from tests.bench import proc
+from tests.support.dns.signed_zones import signed
+from tests.support.fuzzing import costly_inputs as work_inputs
+from tests.support.fuzzing.costly_inputs import APP, OWN, Input, request
+from tests.support.fuzzing.dns import made_responder
+from tests.support.gateway import Cluster, Config, Gateway, identity_of
+from tests.support.raw_http import BadAnswer, Downstream
+from tests.support.upstreams import Connection
+
+MOST = 45
+"""Plain requests that an input may cost: 1 ms on a quiet machine."""
+NOTHING = 5
+"""What costs no more than so many may grow with its bytes as it likes."""
+GROWTH, ROOM = 2.0, 1.4
+"""Of the work for twice the bytes, and for what a measurement is off."""
+TRIES = 6
+CONNECTIONS, ANSWER = 32, bytes(1_024)
+
+
+class Meter(ABC):
+    """One way in."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """End what is open."""
+
+    @abstractmethod
+    def cost(self, data: bytes, times: int) -> float:
+        """Return the seconds of CPU for one such input, of so many that are sent."""
+
+
+class Called(Meter):
+    """What runs in this process: `work` is given the input, or what `prepare` makes of it in time
+    that does not count.
+    """
+
+    def __init__(
+        self, work: Callable[[Any], object], prepare: Callable[[bytes], Any] = lambda data: data
+    ) -> None:
+        self._work = work
+        self._prepare = prepare
+
+    def close(self) -> None:
+        """Nothing is."""
+
+    def cost(self, data: bytes, times: int) -> float:
+        prepared = self._prepare(data)
+        begun = time.thread_time()
+        for _ in range(times):
+            self._work(prepared)
+        return (time.thread_time() - begun) / times
+
+
+class Site:
+    """A gateway, and an app whose host answers 1 KiB, or `sent` to whoever asks for /sent.
+
+    Attributes:
+        gateway: the process that is measured.
+    """
+
+    def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
+        self.sent = b""
+        # Lines of the log are made as ever, and count.
+        ours = {"hostnames": [OWN.decode()], "log": {"access": "/dev/null"}}
+        self.gateway: Gateway = cluster.gateway({**ours, **(changes or {})})
+        self.host = cluster.host(self._serve, APP.partition(b".")[0].decode())
+
+    def stop(self) -> None:
+        """End both."""
+        self.host.stop()
+        self.gateway.stop()
+
+    def rule(self, rules: object) -> None:
+        """Give the app rules. The bus must have JetStream."""
+        for path, body in (("", {}), ("/rules", rules)):
+            status, said = self.gateway.internal(f"/api/v3/apps/{self.host.app}{path}", "PUT", body)
+            assert status in (200, 201), said
+
+    def used(self) -> float:
+        """Return the seconds of CPU that the gateway has used."""
+        return proc.cpu_seconds([self.gateway.pid])
+
+    def plain(self, rounds: int = 5) -> float:
+        """Return what a plain request costs."""
+        clients = [self.gateway.downstream() for _ in range(CONNECTIONS)]
+        found = []
+        for _ in range(rounds + 1):
+            before = self.used()
+            for _ in range(8):
+                for client in clients:
+                    client.send(request(APP))
+                for client in clients:
+                    assert client.answer().status == 200
+            found.append((self.used() - before) / 8 / CONNECTIONS)
+        for client in clients:
+            client.close()
+        return min(found[1:])
+
+    def _serve(self, connection: Connection) -> None:
+        while True:
+            asked = connection.request()
+            if asked.raw_target == b"/sent":
+                connection.send(self.sent)
+            else:
+                connection.reply(ANSWER)
+
+
+class Asked(Meter):
+    """Requests to a gateway, one after another; a new connection where the last one has ended.
+
+    `wait`: seconds for an answer, for a request may lack its end.
+    """
+
+    def __init__(self, site: Site, wait: float = 60.0) -> None:
+        self._site = site
+        self._wait = wait
+        self._client: Downstream | None = None
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.close()
+            self._client = None
+
+    def cost(self, data: bytes, times: int) -> float:
+        before = self._site.used()
+        for _ in range(times):
+            self._ask(data)
+        return (self._site.used() - before) / times
+
+    def _ask(self, data: bytes) -> None:
+        client = self._client or self._site.gateway.downstream(timeout=self._wait)
+        self._client = None
+        try:
+            client.send(data)
+            answer = client.answer(data.partition(b" ")[0].decode("latin-1"))
+        except (BadAnswer, OSError):
+            client.close()
+            return
+        if answer.status == 101 or answer.one("connection") == "close":
+            client.close()
+        else:
+            self._client = client
+
+
+class Answered(Asked):
+    """Answers of a host."""
+
+    def cost(self, data: bytes, times: int) -> float:
+        self._site.sent = data
+        return super().cost(request(APP, b"/sent"), times)
+
+
+# ---- what needs no gateway ----
+
+
+def packets(*, tcp: bool) -> Called:
+    """DNS packets, to a server that has kept no answer."""
+    catalog = made_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
+    way = Responder.tcp if tcp else Responder.udp
+
+    def work(packet: bytes) -> None:
+        made = Responder(bytes(32), 0, lambda: 1e9)
+        made.catalog, made.signed = catalog, Primary(made, [Secondary("k", b"s")], lambda: 1e9)
+        way(made, packet, "192.0.2.7")
+
+    return Called(work)
+
+
+HOST_ID = "host-1"
+_SAID_MS = 1_700_000_000_000
+"""When all messages were sent, and are received."""
+SUBJECT = f"smartgw.c1.host.{HOST_ID}.announce"
+
+
+def description(**members: object) -> dict[str, object]:
+    """Return what a host says of itself."""
+    key = identity_of(HOST_ID).public_key.text
+    own = {"host": HOST_ID, "boot": 1, "sequence": 1, "time": _SAID_MS}
+    said = {"address": "http://127.0.0.1:80", "apps": ["shop"], "key": key, "weight": 1}
+    return {**own, **said, "region": "", "version": "", **members}
+
+
+def signed_messages(*apps: str) -> Called:
+    """Signed bodies of messages, of a host that may serve these apps; without any, a stranger."""
+    identity = identity_of(HOST_ID)
+    context = b"smartgw/bus/announce/v1"
+    enrolled = (Enrolment(HOST_ID, identity.public_key, "c1", apps),) if apps else ()
+
+    def sign(body: bytes) -> bytes:
+        signature = encode64(identity.sign(context, SUBJECT.encode() + b"\n" + body))
+        return b"smartgw1 " + signature.encode() + b"\n" + body
+
+    def work(payload: bytes) -> None:
+        pool = Pool("c1")
+        pool.enrol(enrolled, 0.0, _SAID_MS / 1_000)
+        try:
+            signed = messages.decode(SUBJECT, payload, cluster="c1")
+        except messages.BusMessageRefused:
+            return
+        pool.receive(signed, 0.0, _SAID_MS)
+
+    return Called(work, sign)
+
+
+APP_KEY, ENROLMENT_KEY = f"apps.{b'shop'.hex()}", f"enrolments.c1.{HOST_ID}"
+
+
+def app_record(**members: object) -> dict[str, object]:
+    """Return the record of an app."""
+    return {**json.loads(encode(register(app_id="shop"))), **members}
+
+
+def enrolment_record(**members: object) -> dict[str, object]:
+    """Return the record of an enrolment."""
+    enrolled = Enrolment(HOST_ID, identity_of(HOST_ID).public_key, "c1", ())
+    return {**json.loads(encode(enrolled)), **members}
+
+
+def records(key: str) -> Called:
+    """Values that stand in the store under a key."""
+
+    def work(value: bytes) -> None:
+        draft = Draft(Desired())
+        draft.take(KeyValueEntry(key, value, 1, 1.0))
+        draft.done(1, "bucket")
+
+    return Called(work)
+
+
+def tokens(keys: KeySet) -> Called:
+    """Values of Authorization."""
+    issuers = {"i": Issuer("i", "a", frozenset((Role.SERVICE,)), keys)}
+
+    def work(value: bytes) -> None:
+        judge(bearer([value.decode("latin-1")]), issuers, now=time.time(), skew=30)
+
+    return Called(work)
+
+
+def kept_callers() -> Called:
+    """Requests for an app that keeps its callers at one host by a cookie of its own, `sid`."""
+    sticky = Sticky(StickyBy.COOKIE, b"sid")
+    route = VirtualHost("shop", (), policy=AppPolicy(sticky=sticky))
+    names, callers = request_names(()), Callers()
+
+    def work(data: bytes) -> None:
+        try:
+            asked = parse_request(data.partition(b"\r\n\r\n")[0], names, Bounds())
+        except MessageRefused:
+            return
+        callers.host(route, asked, "192.0.2.7")
+        callers.fields(route, asked, (HOST_ID, None), 200, [], b"http")
+        without_ours(asked)
+
+    return Called(work)
+
+
+# ---- judgement ----
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """What an input costs: that of `most` bytes, and that of half as many."""
+
+    name: str
+    whole: float
+    half: float
+
+    def fault(self, plain: float) -> str:
+        """Return what is wrong with it beside a plain request, "" if nothing."""
+        if self.whole > MOST * plain:
+            return f"{self.name}: costs {self.whole / plain:.0f} plain requests"
+        if self.whole > max(NOTHING * plain, GROWTH * ROOM * self.half):
+            return f"{self.name}: twice the bytes cost {self.whole / self.half:.1f} times as much"
+        return ""
+
+
+def look(meter: Meter, one: Input, plain: float, times: int = 3) -> Finding:
+    """Measure an input; again where something would be wrong with it, for others are busy, too."""
+    whole, half = one.make(one.most), one.make(one.most // 2)
+    found = Finding(one.name, meter.cost(whole, 1), 0.0)
+    if found.whole <= NOTHING * plain:
+        return found
+    found = Finding(one.name, found.whole, meter.cost(half, times))
+    for _ in range(TRIES):
+        if not found.fault(plain):
+            break
+        again = meter.cost(whole, times), meter.cost(half, times)
+        found = Finding(one.name, min(found.whole, again[0]), min(found.half, again[1]))
+    return found
+
+
+def look_at_all(meter: Meter, inputs: Iterable[Input], plain: float) -> Iterator[Finding]:
+    """Measure all inputs of one way in."""
+    try:
+        for number, one in enumerate(inputs):
+            if not number:
+                meter.cost(one.make(one.most), 3)  # what is only done once
+            yield look(meter, one, plain)
+    finally:
+        meter.close()

@@ -1,0 +1,525 @@
+"""What a stranger can send that might cost more work than it has bytes: the table of such inputs.
+
+A field, a member or an option that code begins to read gets its line here.
+tests/support/fuzzing/cost.py measures, tests/e2e/gateway/test_parsing_cost.py and `python -m
+tests.support.fuzzing.slow_inputs` judge (contract 3.11, 6, 8).
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import product
+
+from smartgw.routing.policy import STICKY_COOKIE
+from smartgw_hosts.protocol.identity import encode64
+
+APP, NOBODY, OWN = b"app.smart-app.test", b"nobody.smart-app.test", b"own.smart-app.test"
+"""Whom a request is for: an app with a host, a hostname that nobody has, the gateway itself."""
+
+UNITS: dict[str, bytes] = {
+    "letters": b"a",
+    "commas": b",",
+    "members": b"a,",
+    "semicolons": b";",
+    "parameters": b"a;q=0.1,",
+    "pairs": b"a=b;",
+    "spaces": b" ",
+    "spaced": b"a , ",
+    "quotes": b'"',
+    "quoted": b'a="\\"",',
+    "digits": b"9",
+    "ranges": b"0-1,",
+    "dots": b"a.",
+    "colons": b":",
+    "addresses": b"127.0.0.1,",
+    "high bytes": b"\xe9",
+    "marks": "\u0315\u0316".encode(),
+    "ligatures": "\ufdfa".encode(),
+}
+"""What a value is filled with."""
+
+REQUEST_FIELDS = (
+    *("Accept", "Accept-Encoding", "Authorization", "Connection", "Content-Length", "Content-Type"),
+    *("Access-Control-Request-Headers", "Access-Control-Request-Method", "Cookie", "Expect"),
+    *("Forwarded", "If-Match", "If-None-Match", "Keep-Alive", "Origin", "Range", "Referer", "TE"),
+    *("Sec-WebSocket-Extensions", "Sec-WebSocket-Key", "Sec-WebSocket-Protocol", "Trailer"),
+    *("Transfer-Encoding", "Traceparent", "Tracestate", "Upgrade", "User-Agent", "Via"),
+    *("X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Request-Id", "X-Any"),
+    *("X-Smartgw-App", "X-Smartgw-Client", "X-Smartgw-Forward", "X-Smartgw-Link"),
+)
+"""Fields that the gateway reads, removes or writes, and one that it does not know."""
+READ_BY_US = (
+    *("Accept", "Authorization", "Content-Type", "Cookie", "If-None-Match", "Origin", "Range"),
+    *("X-Any", "X-Request-Id"),
+)
+"""Those that matter where the gateway itself answers."""
+
+ANSWER_FIELDS = (
+    *("Access-Control-Allow-Origin", "Access-Control-Expose-Headers", "Connection", "Trailer"),
+    *("Content-Length", "Content-Type", "Location", "Set-Cookie", "Transfer-Encoding", "Upgrade"),
+    *("RateLimit", "Vary", "Via", "X-Any", "X-Smartgw-Answer", "X-Smartgw-Owner"),
+)
+"""The same of what a host answers."""
+
+FIELD_BYTES, TARGET_BYTES, HEAD_BYTES, FIELDS = 16_384, 8_192, 32_768, 100
+"""Bounds of contract 3.11."""
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """One kind of input.
+
+    Attributes:
+        make: returns one of about so many bytes.
+        most: bytes up to its bound; a longer one is refused, or does not exist.
+    """
+
+    name: str
+    make: Callable[[int], bytes]
+    most: int
+
+
+def filled(unit: bytes, size: int) -> bytes:
+    """Return a unit as often as it fits into so many bytes."""
+    return unit * (size // len(unit))
+
+
+# ---- requests ----
+
+
+def request(
+    whom: bytes, target: bytes = b"/", *lines: bytes, method: bytes = b"GET", more: bytes = b""
+) -> bytes:
+    """Return a request."""
+    return b"\r\n".join(
+        [method + b" " + target + b" HTTP/1.1", b"Host: " + whom, *lines, b"", more]
+    )
+
+
+def _field(
+    whom: bytes, name: str, what: str, unit: bytes, *others: bytes, method: bytes = b"GET"
+) -> Input:
+    def make(size: int) -> bytes:
+        return request(whom, b"/", *others, line + filled(unit, size - len(line)), method=method)
+
+    line = f"{name}: ".encode()
+    beside = f" beside {others[-1].decode()}" if others else ""
+    return Input(f"{name} of {what}{beside}, for {whom.decode()}", make, FIELD_BYTES)
+
+
+def _host(what: str, unit: bytes) -> Input:
+    return Input(f"Host of {what}", lambda size: request(filled(unit, size)), FIELD_BYTES)
+
+
+def _target(name: str, unit: bytes, before: bytes = b"/", behind: bytes = b"") -> Input:
+    def make(size: int) -> bytes:
+        room = size - len(before) - len(behind)
+        return request(APP, before + filled(unit, room) + behind)
+
+    return Input(f"target: {name}", make, TARGET_BYTES)
+
+
+def _lines(name: str, unit: bytes, whom: bytes = APP) -> Input:
+    """As many lines of a kind as there may be, `%d` their number."""
+
+    def make(size: int) -> bytes:
+        count = FIELDS - 2
+        room = (size - 64) // count
+        numbered = (unit.replace(b"%d", b"%d" % number) for number in range(count))
+        return request(whom, b"/", *(line + b"a" * (room - len(line) - 2) for line in numbered))
+
+    return Input(f"lines: {name}", make, HEAD_BYTES)
+
+
+def _body(name: str, unit: bytes, *, trailers: bool = False) -> Input:
+    def make(size: int) -> bytes:
+        some = filled(unit, size)
+        body = b"0\r\n" + some + b"\r\n" if trailers else some + b"0\r\n\r\n"
+        return request(APP, b"/", b"Transfer-Encoding: chunked", method=b"POST", more=body)
+
+    return Input(f"body: {name}", make, 1_000 if trailers else FIELD_BYTES)
+
+
+DEEP = b"%2525252541"
+"""An escape of an escape of an escape: whoever decodes does so five times."""
+NAMES = b"/x/.well-known/xsmartgw/"
+"""Both names of a reserved path, and none."""
+
+TARGETS = (
+    *(_target(name, unit.replace(b" ", b"+")) for name, unit in UNITS.items()),
+    *(_target(f"{name}, and a deep escape", unit, b"/", DEEP) for name, unit in UNITS.items()),
+    _target("marks, ordered the wrong way", "\u0315".encode(), b"/", "\u0316".encode() * 1_000),
+    _target("escaped letters", b"%41"),
+    _target("some escaped letters", b"a%41"),
+    _target("escaped marks", b"%CC%95%CC%96"),
+    _target("escapes of escapes", b"%25252541"),
+    _target("escapes that are none", b"%z"),
+    _target("Unicode escapes", b"%u0041"),
+    _target("Unicode escapes of others", b"%u4e2d"),
+    _target("overlong UTF-8", b"\xc0\xae"),
+    _target("full width", "\uff41".encode()),
+    _target("full width and others", "\u2026\u00e9".encode()),
+    _target("segments", b"a/"),
+    _target("dot segments", b"../"),
+    _target("backslashes", b"\\..;"),
+    _target("names of ours and segments", b"a;b./", NAMES),
+    _target("names of ours and backslashes", b"a;b.\\", NAMES),
+    _target("names of ours and marks", "\u0315\u0316".encode(), NAMES),
+    _target("a query", b"a=%41&", b"/?"),
+    _target("an absolute form", b"a.", b"http://", b"/"),
+    _target("an absolute form with colons", b":", b"http://", b"/"),
+)
+
+LINES = (
+    _lines("new names", b"n%d: "),
+    _lines("long names", b"n%d-" + b"x" * 200 + b": "),
+    _lines("names with _", b"n%d_" + b"x_" * 100 + b": "),
+    _lines("Connection", b"Connection: a%d, "),
+    _lines("Cookie", b"Cookie: a%d="),
+    _lines("User-Agent", b"User-Agent: "),
+    _lines("Via", b"Via: 1.1 x%d, "),
+    _lines("X-Forwarded-For", b"X-Forwarded-For: "),
+    _lines("Accept", b"Accept: text/html;q=0.%d, ", NOBODY),
+)
+
+BODIES = (
+    _body("tiny chunks", b"1\r\nx\r\n"),
+    _body("tiny chunks with zeros", b"01\r\nx\r\n"),
+    _body("chunk extensions", b"1;a=b\r\nx\r\n"),
+    _body("trailers", b"a: b\r\n", trailers=True),
+)
+
+COOKIES = tuple(
+    _field(APP, "Cookie", what, unit)
+    for what, unit in {
+        **UNITS,
+        "the app's own": b"sid=1;",
+        "the app's own, empty": b"sid;",
+        "ours": STICKY_COOKIE + b"=x;",
+        "ours and others": b"a;" + STICKY_COOKIE + b";",
+    }.items()
+)
+"""For apps that keep their callers by a cookie."""
+
+PREFLIGHT = b"Origin: https://a.example", b"Access-Control-Request-Method: PUT"
+UPGRADE = b"Connection: upgrade", b"Upgrade: websocket"
+
+
+HARDEST = {name: UNITS[name] for name in ("members", "quotes", "marks")}
+"""Units that stand for all where there is little time."""
+
+
+def requests(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
+    """All requests; each field with each unit."""
+    yield from (*TARGETS, *LINES, *BODIES)
+    for what, unit in units.items():
+        yield _host(what, unit)
+        for name in REQUEST_FIELDS:
+            yield _field(APP, name, what, unit)
+        for whom in (NOBODY, OWN):
+            for name in READ_BY_US:
+                yield _field(whom, name, what, unit)
+        yield _field(
+            APP, "Access-Control-Request-Headers", what, unit, *PREFLIGHT, method=b"OPTIONS"
+        )
+        for name in ("Upgrade", "Sec-WebSocket-Key", "Connection"):
+            yield _field(APP, name, what, unit, *UPGRADE)
+
+
+# ---- answers of hosts ----
+
+
+def answer(*lines: bytes, body: bytes = b"") -> bytes:
+    """Return a host's answer."""
+    length = b"Content-Length: %d" % len(body)
+    return b"\r\n".join([b"HTTP/1.1 200 OK", length, *lines, b"", body])
+
+
+def answers(units: Mapping[str, bytes] = UNITS) -> Iterator[Input]:
+    """All answers of a hostile host; each field with each unit."""
+
+    def field(name: str, unit: bytes) -> Callable[[int], bytes]:
+        line = f"{name}: ".encode()
+        return lambda size: answer(line + filled(unit, size - len(line)))
+
+    def lines(line: bytes) -> Callable[[int], bytes]:
+        count = FIELDS - 2
+        return lambda size: answer(
+            *[line + filled(b";domain=a", size // count - len(line))] * count
+        )
+
+    for name in ANSWER_FIELDS:
+        for what, unit in units.items():
+            yield Input(f"answer, {name}: {what}", field(name, unit), FIELD_BYTES)
+    yield Input("answer: domains", field("Set-Cookie", b"a;domain=a.b;"), FIELD_BYTES)
+    yield Input("answer: cookies", lines(b"Set-Cookie: a=b"), HEAD_BYTES - 512)
+    yield Input("answer: Vary", lines(b"Vary: a"), HEAD_BYTES - 512)
+    yield Input("answer: lines", lines(b"Access-Control-Any: a"), HEAD_BYTES - 512)
+
+
+# ---- DNS ----
+
+_QUESTION = b"\4mail\x09smart-app\4test\0\0\1\0\1"
+PACKET_BYTES = 4_096
+
+
+def _packet(questions: int, answers: int, authority: int, additional: int, rest: bytes) -> bytes:
+    return b"id" + struct.pack("!5H", 0, questions, answers, authority, additional) + rest
+
+
+def _opt(options: bytes) -> bytes:
+    return b"\0\0\x29\4\xd0\0\0\0\0" + struct.pack("!H", len(options)) + options
+
+
+def _record(owner: bytes, rdtype: int, rdata: bytes, rdclass: int = 1) -> bytes:
+    return owner + struct.pack("!HHIH", rdtype, rdclass, 0, len(rdata)) + rdata
+
+
+def _options(name: str, option: bytes) -> Input:
+    def make(size: int) -> bytes:
+        return _packet(1, 0, 0, 1, _QUESTION + _opt(filled(option, size - 60)))
+
+    return Input(f"DNS, options: {name}", make, 1_232)
+
+
+def _beside(name: str, rdtype: int, unit: bytes, before: bytes = b"") -> Input:
+    def make(size: int) -> bytes:
+        rdata = before + filled(unit, size - 60 - len(before))
+        return _packet(1, 0, 0, 1, _QUESTION + _record(b"\0", rdtype, rdata))
+
+    return Input(f"DNS, a record beside it: {name}", make, 1_232)
+
+
+def _pointers(size: int) -> bytes:
+    name = filled(b"\1a", min(size, 250)) + b"\0"
+    record = _record(b"\xc0\x0c", 6, b"\xc0\x0c\xc0\x0c" + bytes(20))
+    return _packet(1, 0, 0, 7, name + b"\0\1\0\1" + record * 7)
+
+
+LARGE_ANSWERS = "\n".join(
+    (
+        "$ORIGIN large.test.\n$TTL 60\n@ SOA a b 1 2 3 4 5\n@ NS a\na DNAME as\nm DNAME ms",
+        *(f"*.as A 10.0.{number // 250}.{number % 250}" for number in range(3_900)),
+        *(f"*.ms MX 1 {number}." for number in range(3_000)),
+    )
+)
+"""A zone whose answers below `a` and `m` are long, and each for one name alone."""
+
+
+def _below(label: bytes, rdtype: int) -> Input:
+    def make(size: int) -> bytes:
+        name = bytes((size,)) + b"x" * size + b"\1" + label + b"\5large\4test\0"
+        return _packet(1, 0, 0, 0, name + struct.pack("!HH", rdtype, 1))
+
+    return Input(f"DNS, a name that leads to thousands of records of type {rdtype}", make, 20)
+
+
+def _labels(end: bytes, rdtype: int, label: bytes = b"\1a") -> Input:
+    def make(size: int) -> bytes:
+        name = filled(label, size - len(end) - 16) + end
+        return _packet(1, 0, 0, 0, name + struct.pack("!HH", rdtype, 1))
+
+    return Input(f"DNS, labels of {label[0]} below {end!r}, type {rdtype}", make, 270)
+
+
+def _proven(label: bytes, rdtype: int) -> Input:
+    def make(size: int) -> bytes:
+        name = filled(b"\1a", size - 40) + b"\1x\2" + label + b"\5large\4test\0"
+        with_do = b"\0\0\x29\4\xd0\0\0\x80\0\0\0"
+        return _packet(1, 0, 0, 1, name + struct.pack("!HH", rdtype, 1) + with_do)
+
+    return Input(f"DNS, a signed answer below {label!r}, type {rdtype}", make, 270)
+
+
+def _wrong_mac(size: int) -> bytes:
+    rdata = b"\x0bhmac-sha256\0" + bytes(8) + struct.pack("!H", size) + bytes(size + 6)
+    return _packet(1, 0, 0, 1, _QUESTION + _record(b"\1k\0", 250, rdata, 255))
+
+
+PACKETS = (
+    *(_proven(b"as", 1), _proven(b"ms", 15), _proven(b"no", 1)),
+    Input("DNS, the key of a secondary with a wrong MAC", _wrong_mac, 1_100),
+    _labels(b"\1a\5large\4test\0", 1),
+    _labels(b"\2as\5large\4test\0", 1),
+    _labels(b"\2ms\5large\4test\0", 15),
+    _labels(b"\5large\4test\0", 15),
+    _below(b"a", 1),
+    _below(b"m", 15),
+    _options("none of which means anything", b"\0\x0c\0\0"),
+    _options("cookies", b"\0\x0a\0\x08" + b"clientck"),
+    _options("subnets", b"\0\x08\0\x07\0\1\x18\0\xc0\0\2"),
+    _options("errors", b"\0\x0f\0\2\0\0"),
+    _options("names", b"\0\x12\0\1\0"),
+    _beside("TXT", 16, b"\0"),
+    _beside("SVCB", 64, b"\0\1\0\0", b"\0\1\0"),
+    _beside("HIP", 55, b"\1a\0", b"\1\2\0\1ab"),
+    _beside("TSIG", 250, b"\1a"),
+    Input(
+        "DNS, a long name",
+        lambda size: _packet(1, 0, 0, 0, filled(b"\1a", size) + b"\0\0\1\0\1"),
+        250,
+    ),
+    Input("DNS, pointers to a long name", _pointers, 250),
+    Input(
+        "DNS, many questions",
+        lambda size: _packet(size // 25, 0, 0, 0, filled(_QUESTION, size)),
+        1_232,
+    ),
+    Input("DNS, zeros", lambda size: _packet(1, 0, 0, 0, bytes(size)), PACKET_BYTES),
+)
+
+
+# ---- what hosts say on the bus, and records of the state ----
+
+JSON_UNITS: dict[str, str] = {
+    "numbers": "1,",
+    "fractions": "1.5,",
+    "powers": "1e9,",
+    "texts": '"",',
+    "escapes": '"\\n",',
+    "objects": "{},",
+    "members": '{"a":1},',
+    "long numbers": "9" * 4_000 + ",",
+    "long fractions": "0." + "9" * 4_000 + ",",
+}
+"""What a list is filled with."""
+MESSAGE_BYTES, RECORD_BYTES = 65_000, 59_000
+
+
+def _texts(count: int, size: int) -> list[str]:
+    """Different texts of about so many bytes in all, in the order of their code points."""
+    return [f"{number:05d}{'x' * (size // count - 8)}" for number in range(count)]
+
+
+def _in_json(value: dict[str, object], more: str = "") -> bytes:
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return f"{text[:-1]}{more}}}".encode()
+
+
+Make = Callable[..., dict[str, object]]
+"""Returns a message or a record with these members."""
+
+
+def in_json(make: Make, most: int) -> Iterator[Input]:
+    """Return an object with one more member, of each kind that takes a reader long."""
+
+    def input_of(what: str, opens: str, closes: str = "", begin: str = "", end: str = "") -> Input:
+        def made(size: int) -> bytes:
+            count = (size - 400) // len(opens + closes)
+            return _in_json(make(), f',"x":{begin}{opens * count}1{closes * count}{end}')
+
+        return Input(what, made, most)
+
+    for what, unit in JSON_UNITS.items():
+        yield input_of(f"a list of {what}", unit, begin="[", end="]")
+    yield input_of("lists in lists", "[", "]")
+    yield input_of("objects in objects", '{"a":', "}")
+
+
+def apps(make: Make, most: int) -> Iterator[Input]:
+    """Return a message or an enrolment with many apps, or with hard ones."""
+
+    def input_of(what: str, of_size: Callable[[int], list[str]]) -> Input:
+        return Input(what, lambda size: _in_json(make(apps=of_size(size))), most)
+
+    marks = "\u0315\u0316" * 31
+    yield input_of("1,000 apps", lambda size: _texts(1_000, size - 4_000))
+    yield input_of("long apps", lambda size: _texts(size // 270, size - 400))
+    yield input_of("apps of marks", lambda size: [f"{n:04d}{marks}" for n in range(size // 140)])
+
+
+def names(make: Make, most: int) -> Iterator[Input]:
+    """Return the record of an app with many names, or with one that is hard."""
+
+    def input_of(what: str, member: str, begin: str, unit: str, *, alone: bool) -> Input:
+        def made(size: int) -> bytes:
+            text = begin + unit * ((size - 400) // len(unit.encode()))
+            return _in_json(make(**{member: text if alone else [text]}))
+
+        return Input(f"{member} of {what}", made, most)
+
+    for what, unit in {"marks": "\u0315\u0316", "letters": "a", "dots": "a."}.items():
+        for member in ("app_id", "label"):
+            yield input_of(what, member, "xn--", unit, alone=True)
+        yield input_of(what, "hostnames", "xn--", unit, alone=False)
+        yield input_of(what, "origins", "https://xn--", unit, alone=False)
+    yield Input(
+        "1,000 hostnames",
+        lambda size: _in_json(make(hostnames=[f"{t}.de" for t in _texts(1_000, size - 8_000)])),
+        most,
+    )
+
+
+PATTERNS = (*(f"*{number}y*" for number in range(16)), *(f"{number}*y" for number in range(984)))
+"""Apps that a host may serve, as many as there may be, and each hard to tell."""
+
+
+# ---- routes ----
+
+
+def hard_rules() -> dict[str, object]:
+    """Return rules with hundreds of matches of each kind that takes long to try."""
+    forks = product(*(("a", f"{{v{number}}}") for number in range(9)))
+    matches: list[dict[str, object]] = [{"prefix": "/" + "/".join(parts)} for parts in forks]
+    for number in range(600):
+        matches += [
+            {"prefix": "/h", "headers": {"a": f"*a{number}a*"}},
+            {"prefix": "/c", "cookies": {"a": f"*a{number}a*"}},
+            {"prefix": "/q", "query": {"a": f"*a{number}a*"}},
+            {"prefix": "/s", "headers": {"a": "*".join(f"aa{number}") + "*"}},
+            {"prefix": f"/v/{'a' * (number % 25)}{{v}}{'a' * (number // 25)}"},
+        ]
+    routes = [{"name": f"r{n}", "match": matches[n : n + 16]} for n in range(0, len(matches), 16)]
+    guard = {"addresses": {"deny": ["192.0.2.0/24"]}}
+    closed = {"name": "closed", "match": [{"path": "/Closed/"}], "plugins": [guard]}
+    return {"routes": [*routes, closed, {"name": "all"}]}
+
+
+def routed() -> Iterator[Input]:
+    """Requests for an app with `hard_rules`. Short ones too, which no bound refuses early."""
+
+    def input_of(form: bytes, unit: bytes, most: int) -> Input:
+        def made(size: int) -> bytes:
+            units = [unit.replace(b"#", b"%d" % number) for number in range(size // len(unit))]
+            return request(APP, *form.replace(b"@", b"".join(units)[:size]).split(b"\n"))
+
+        return Input(f"{form!r} with {most} bytes of {unit!r}", made, most)
+
+    in_paths = b"a /a / /A % %25 %41/ %2F %5C ;/ /%C3%A4 %C3%A4 /%253B%252F%255C;%00/".split()
+    units = {
+        b"/h\na: @": (b"a", b"a#b#a"),
+        b"/s\na: @": (b"a", b"a#"),
+        b"/c\nCookie: @": (b";", b"a=#;", b"a=a#b#a;"),
+        b"/q?@": (b"&", b"%", b"a=#&", b"%61=%61#&"),
+        b"/a" * 9 + b"/%@": (b"25",),
+        **dict.fromkeys((b"/a" * 9 + b"/@", b"/v/@", b"/@"), tuple(in_paths)),
+    }
+    for form, some in units.items():
+        for unit, most in product(some, (30, 120, 500, 2_000, 4_000, 8_000)):
+            yield input_of(form, unit, max(most, 2 * len(unit)))  # half of it has a unit, too
+
+
+# ---- credentials ----
+
+TOKEN_BYTES = 8_192
+_SIGNATURE = b"." + b"A" * 85 + b"Q"
+
+
+def _token(what: str, unit: bytes) -> Input:
+    def made(size: int) -> bytes:
+        listed = filled(unit, size * 3 // 4 - 150)
+        claims = b'{"iss":"i","aud":"a","sub":"s","exp":9999999999,"x":[%b0]}' % listed
+        coded = (encode64(part).encode() for part in (b'{"alg":"EdDSA"}', claims))
+        return b"Bearer " + b".".join(coded) + _SIGNATURE
+
+    return Input(f"a token with {what}", made, TOKEN_BYTES)
+
+
+TOKENS = (
+    *(_token(what, unit.encode()) for what, unit in JSON_UNITS.items()),
+    Input("dots", lambda size: b"Bearer " + filled(b"a.", size), FIELD_BYTES),
+    Input("letters", lambda size: b"Bearer " + filled(b"a", size), FIELD_BYTES),
+)

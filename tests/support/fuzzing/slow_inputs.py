@@ -1,0 +1,248 @@
+"""Fuzzing aimed at time.
+
+`python -m tests.support.fuzzing.slow_inputs [--seconds N] [--seed N] [--table]`.
+
+Begins with the table of tests/support/fuzzing/costly_inputs.py, keeps what costs more CPU than
+others of its length, and makes the next inputs of that. Ends with the worst of each way in, in
+plain requests; fails when one costs more than 45. `--table` measures the whole table and changes
+nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from smartgw import native
+
+if __name__ == "__main__":
+    native.install()  # as `smartgw` does, before anything that may be compiled is imported
+
+from smartgw.callers.key_set import parse_keys
+from smartgw.callers.tokens import key_set
+from tests.support.fuzzing import cost as work
+from tests.support.fuzzing import costly_inputs as work_inputs
+from tests.support.fuzzing.cost import MOST, Meter
+from tests.support.fuzzing.costly_inputs import Input
+from tests.support.gateway import Cluster, identity_of
+from tests.support.servers import Nats
+
+KEPT = 6
+"""Inputs of about one length that are kept."""
+SURE = 3
+"""Further measurements of what would be kept."""
+AGAIN = 15
+"""Measurements of what cost most, at the end: others may have been busy then."""
+WAIT = 0.05
+"""Seconds for an answer: many a mutated request is not whole. What the gateway does of itself
+meanwhile counts as well: some 10 plain requests.
+"""
+TURN = 0.1
+"""Seconds for one way before the next has as long."""
+SHOWN = 90
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """An input with the seconds of CPU that it costs, and of what it was made."""
+
+    cost: float
+    data: bytes
+    name: str
+
+
+@dataclass(slots=True)
+class Way:
+    """One way in.
+
+    Attributes:
+        between: what stands between its parts, of which one is changed at a time; empty: it has
+            none.
+        most: bytes of an input.
+        kept: by the number of bits of its length.
+    """
+
+    name: str
+    meter: Meter
+    inputs: Iterable[Input]
+    between: bytes
+    most: int
+    kept: dict[int, list[Kept]] = field(default_factory=dict)
+    tried: int = 0
+
+    def take(self, data: bytes, name: str) -> None:
+        """Measure an input, and keep it if it costs more than others."""
+        self.tried += 1
+        rest = self.kept.get(len(data).bit_length(), [])
+        cost = self.meter.cost(data, 1)
+        least = rest[-1].cost if len(rest) >= KEPT else 0.0
+        for _ in range(SURE):
+            if cost <= least:
+                return
+            cost = min(cost, self.meter.cost(data, 1))
+        rest = sorted((*rest, Kept(cost, data, name)), key=lambda kept: -kept.cost)
+        self.kept[len(data).bit_length()] = rest[:KEPT]
+
+    def worst(self) -> Kept:
+        """Return what costs most, measured anew."""
+        found = sorted((one for rest in self.kept.values() for one in rest), key=lambda k: -k.cost)
+        again = [
+            Kept(min(one.cost, *(self.meter.cost(one.data, 3) for _ in range(AGAIN))), *_what(one))
+            for one in found[:KEPT]
+        ]
+        return max(again, key=lambda kept: kept.cost)
+
+
+def _what(kept: Kept) -> tuple[bytes, str]:
+    return kept.data, kept.name
+
+
+class Mutation:
+    """Makes an input of others."""
+
+    def __init__(self, seed: int) -> None:
+        self._chance = random.Random(seed)
+        self._units = [
+            *work_inputs.UNITS.values(),
+            *(text.encode() for text in work_inputs.JSON_UNITS.values() if len(text) < 20),
+            *(b"%", b"%25", b"%u0041", b"\xc0\xae", b"\\", b"../", b"\0", b"\xff\xff", b"\xc0\x0c"),
+            *(b"xn--", b"=", b"*", b"[", b"]", b"{", b"}", b"#", b"?", b"/.well-known/smartgw"),
+        ]
+
+    def of(self, way: Way) -> tuple[bytes, str]:
+        """Return an input made of what a way has kept, and the name of what it was."""
+        chance = self._chance
+        parent = chance.choice(chance.choice(list(way.kept.values())))
+        other = chance.choice(chance.choice(list(way.kept.values())))
+        data = parent.data
+        for _ in range(chance.choice((1, 1, 2, 4))):
+            data = self._changed(data, other.data, way)
+        return data[: way.most], parent.name
+
+    def _changed(self, data: bytes, other: bytes, way: Way) -> bytes:
+        if not way.between:
+            return self._mutated(data, other, way.most)
+        parts, others = data.split(way.between), other.split(way.between)
+        # The last two are the end of a head, and a body.
+        place = self._chance.randrange(max(1, len(parts) - 2))
+        begin = 1 + max(parts[place].find(sign) for sign in (b" ", b":"))
+        room = way.most - len(data) + len(parts[place])
+        there = self._chance.choice(others)
+        parts[place] = parts[place][:begin] + self._mutated(parts[place][begin:], there, room)
+        return way.between.join(parts)
+
+    def _mutated(self, data: bytes, other: bytes, most: int) -> bytes:
+        chance = self._chance
+        at, end = sorted((chance.randint(0, len(data)), chance.randint(0, len(data))))
+        piece = chance.choice((chance.choice(self._units), data[at:end][:64], other[at:end][:64]))
+        room = max(0, most - len(data)) // max(1, len(piece))
+        kind = chance.randrange(5)
+        if kind == 0:
+            return data[:at] + piece * chance.choice((1, 2, 30, room)) + data[at:]
+        if kind == 1:
+            return data[:at] + piece * ((end - at) // max(1, len(piece))) + data[end:]
+        if kind == 2:
+            return data[:at] + data[end:]
+        if kind == 3 and piece:
+            return data.replace(piece[:1], chance.choice(self._units))[:most]
+        return data[:at] + bytes((chance.randrange(256),)) + data[at + 1 :]
+
+
+def ways(site: work.Site, ruled: work.Site) -> list[Way]:
+    """Return all ways in, with what is tried first. The app of `ruled` has hard rules."""
+    described, message = work.description, work_inputs.MESSAGE_BYTES
+    registered, record = work.app_record, work_inputs.RECORD_BYTES
+    enrolled = work.enrolment_record
+    said = [*work_inputs.in_json(described, message), *work_inputs.apps(described, message)]
+    apps = [*work_inputs.in_json(registered, record), *work_inputs.names(registered, record)]
+    hosts = [*work_inputs.in_json(enrolled, record), *work_inputs.apps(enrolled, record)]
+    keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
+    head, packet, token = work_inputs.HEAD_BYTES, work_inputs.PACKET_BYTES, work_inputs.TOKEN_BYTES
+    requests, answers = work_inputs.requests(), work_inputs.answers()
+    return [
+        Way("requests", work.Asked(site, WAIT), requests, b"\r\n", head),
+        Way("routes", work.Asked(ruled, WAIT), work_inputs.routed(), b"\r\n", head),
+        Way("cookies", work.kept_callers(), work_inputs.COOKIES, b"\r\n", head),
+        Way("answers", work.Answered(site, WAIT), answers, b"\r\n", head),
+        Way("DNS over UDP", work.packets(tcp=False), work_inputs.PACKETS, b"", packet),
+        Way("DNS over TCP", work.packets(tcp=True), work_inputs.PACKETS, b"", packet),
+        Way("messages of strangers", work.signed_messages(), said, b"", message),
+        Way("messages of hosts", work.signed_messages(*work_inputs.PATTERNS), said, b"", message),
+        Way("apps", work.records(work.APP_KEY), apps, b"", record),
+        Way("enrolments", work.records(work.ENROLMENT_KEY), hosts, b"", record),
+        Way("credentials", work.tokens(keys), work_inputs.TOKENS, b"", token),
+    ]
+
+
+def table(found: Iterable[Way], plain: float) -> int:
+    """Measure the whole table; print what is wrong, and the most costly; return the faults."""
+    faults = 0
+    for way in found:
+        findings = list(work.look_at_all(way.meter, way.inputs, plain))
+        for finding in findings:
+            if fault := finding.fault(plain):
+                faults += 1
+                print(f"{way.name}: {fault}", flush=True)
+        most = max(findings, key=lambda finding: finding.whole)
+        print(f"{way.name}: {len(findings)} inputs, at most {most.whole / plain:.1f}: {most.name}")
+    return faults
+
+
+def fuzz(found: Sequence[Way], seconds: float, seed: int) -> None:
+    """Try inputs for so long."""
+    ends = time.monotonic() + seconds
+    for way in found:
+        for one in way.inputs:
+            way.take(one.make(one.most), one.name)
+    mutation = Mutation(seed)
+    while time.monotonic() < ends:
+        for way in found:
+            turn = time.monotonic() + TURN
+            while time.monotonic() < turn:
+                way.take(*mutation.of(way))
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run; 0: nothing costs too much."""
+    parser = argparse.ArgumentParser("slow_inputs", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--seconds", type=float, default=60.0)
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--table", action="store_true", help="measure the table only")
+    args = parser.parse_args(argv)
+    seed = random.SystemRandom().getrandbits(32) if args.seed is None else args.seed
+    cluster, stored = Cluster(), Cluster(nats=Nats(jetstream=True).start())
+    try:
+        site, ruled = work.Site(cluster), work.Site(stored)
+        ruled.rule(work_inputs.hard_rules())
+        plain = site.plain()
+        found = ways(site, ruled)
+        if args.table:
+            faults = table(found, plain)
+        else:
+            print(f"seed {seed}", flush=True)
+            fuzz(found, args.seconds, seed)
+            plain = max(plain, site.plain())
+            faults = 0
+            for way in found:
+                worst = way.worst()
+                cost = worst.cost / plain
+                faults += cost > MOST
+                shown = repr(worst.data)[:SHOWN]
+                print(f"{way.name}: {way.tried} tried; {cost:.1f} plain requests for")
+                print(f"  {len(worst.data)} bytes, made of {worst.name}: {shown}")
+            for way in found:
+                way.meter.close()
+        print(f"a plain request costs {plain * 1e6:.0f} us; {faults} inputs cost too much")
+    finally:
+        cluster.stop()
+        stored.stop()
+        stored.nats.stop()
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

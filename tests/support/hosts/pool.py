@@ -1,0 +1,91 @@
+"""Drives the host pool with scripted messages and a fake clock."""
+
+from collections.abc import Iterable
+
+from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.messages import MessageFault, MessageKind, SignedMessage
+from smartgw_hosts.registry.pool import Pool
+from smartgw_hosts.registry.records import (
+    Action,
+    HostRecord,
+    HostState,
+    Ignored,
+    PoolSettings,
+    Update,
+    Verify,
+)
+from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker, identity_of
+
+OK = Verdict(Proof.OK)
+BAD = Verdict(Proof.BAD_SIGNATURE, "not signed by key 0")
+ANNOUNCE, HEARTBEAT, LEAVE = MessageKind.ANNOUNCE, MessageKind.HEARTBEAT, MessageKind.LEAVE
+HEALTHY, UNHEALTHY, PROVISIONAL = (
+    HostState.HEALTHY,
+    HostState.UNHEALTHY,
+    HostState.PROVISIONAL,
+)
+
+
+def enrolment(
+    host_id: str = "h1",
+    apps: tuple[str, ...] = ("shop",),
+    key_of: str = "",
+    cluster: str = CLUSTER,
+    expires: float | None = None,
+) -> Enrolment:
+    return Enrolment(host_id, identity_of(key_of or host_id).public_key, cluster, apps, expires)
+
+
+class Playbook:
+    """Drives a pool as its listener would, with a wall clock that runs as the monotonic one."""
+
+    def __init__(
+        self, *enrolments: Enrolment, settings: PoolSettings | None = None, wall: float = WALL
+    ) -> None:
+        self.pool = Pool(CLUSTER, settings)
+        self.wall = wall
+        self.pool.enrol(enrolments, 0.0, wall)
+
+    def receive(self, message: SignedMessage, now: float = 0.0) -> list[Action]:
+        return self.pool.receive(message, now, round((self.wall + now) * 1000))
+
+    def say(self, host: Speaker, kind: MessageKind, now: float = 0.0) -> list[Action]:
+        return self.receive(host.signed(kind, now), now)
+
+    def enrol(self, *enrolments: Enrolment, now: float = 0.0) -> list[Action]:
+        return self.pool.enrol(enrolments, now, self.wall + now)
+
+    def tick(self, now: float) -> list[Action]:
+        return self.pool.tick(now, self.wall + now)
+
+    def routed(self, host: Speaker, now: float = 0.0) -> HostRecord:
+        """Let `host` announce itself and prove its key."""
+        self.pool.verdict(verify(self.say(host, ANNOUNCE, now)).ticket, OK, now)
+        record = self.at(host)
+        assert record.state is HEALTHY
+        return record
+
+    def at(self, host: Speaker) -> HostRecord:
+        record = self.pool.record(host.host_id)
+        assert record is not None
+        return record
+
+    def refused(self, message: SignedMessage, reason: MessageFault, now: float = 0.0) -> None:
+        """The message is counted under `reason` and changes nothing."""
+        records, count = self.pool.records(), self.pool.counters[reason]
+        (ignored,) = self.receive(message, now)
+        assert isinstance(ignored, Ignored)
+        assert ignored.reason is reason
+        assert self.pool.counters[reason] == count + 1
+        assert self.pool.records() == records
+
+
+def verify(actions: Iterable[Action]) -> Verify:
+    (found,) = [action for action in actions if isinstance(action, Verify)]
+    return found
+
+
+def updated(actions: Iterable[Action]) -> HostRecord:
+    (found,) = [action.record for action in actions if isinstance(action, Update)]
+    return found

@@ -1,0 +1,136 @@
+"""A sidecar in a thread and an event loop of its own, so that blocking tests can talk to it."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import pytest
+
+from smartgw_hosts.sidecar import http, upstream
+from smartgw_hosts.sidecar import raw as raw_module
+from smartgw_hosts.sidecar import server as sidecar_module
+from smartgw_hosts.sidecar.server import Sidecar
+from smartgw_hosts.write_guard import WriteGuard
+from tests.support.gateway import wait_until
+from tests.support.hosts.challenges import responder
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE
+
+
+class Clock:
+    """The sidecar's monotonic clock, which a test sets forward instead of waiting."""
+
+    def __init__(self) -> None:
+        self.ahead = 0.0
+
+    def monotonic(self) -> float:
+        """The time, as `time.monotonic` tells it."""
+        return time.monotonic() + self.ahead
+
+
+@dataclass(slots=True)
+class Running:
+    """A started sidecar."""
+
+    sidecar: Sidecar
+    loop: asyncio.AbstractEventLoop
+    port: int
+    clock: Clock
+
+    def connect(self, timeout: float = PATIENCE, receive_buffer: int | None = None) -> Downstream:
+        """A client's connection to it."""
+        address = ("127.0.0.1", self.port)
+        return Downstream(address, timeout=timeout, receive_buffer=receive_buffer)
+
+    def call(self, what: Callable[[], object]) -> None:
+        """Run something on its loop."""
+        self.loop.call_soon_threadsafe(what)
+
+    def stop(self, grace: float) -> None:
+        """Stop gracefully, and wait for that."""
+        asyncio.run_coroutine_threadsafe(self.sidecar.stop(grace), self.loop).result(PATIENCE)
+
+    def later(self, seconds: float) -> None:
+        """Have so many seconds pass for it, and end what is over by then."""
+
+        async def sweep() -> None:
+            self.clock.ahead += seconds
+            self.sidecar.sweep()
+
+        asyncio.run_coroutine_threadsafe(sweep(), self.loop).result(PATIENCE)
+
+    def grants(self, seconds: float) -> None:
+        """Wait until it has read so much that each connection has about so many seconds left."""
+        wait_until(
+            lambda: seconds - 5 <= self._left() <= seconds, what=f"a deadline in {seconds} s"
+        )
+
+    def _left(self) -> float:
+        async def left() -> float:
+            deadlines = [connection.deadline for connection in self.sidecar._places.all()]
+            return min(deadlines, default=0.0) - self.clock.monotonic()
+
+        return asyncio.run_coroutine_threadsafe(left(), self.loop).result(PATIENCE)
+
+
+@contextmanager
+def sidecar(
+    to: int,
+    *,
+    raw: bool = False,
+    http2: bool = False,
+    connections: int = 100,
+    guarded: tuple[Sequence[str], Sequence[str]] | None = None,
+    on_app: Callable[[bool], None] | None = None,
+    deployments: Mapping[str, str] | None = None,
+) -> Iterator[Running]:
+    """In front of 127.0.0.1:`to`; afterwards nothing of it is left, or the test fails.
+
+    `guarded`: the apps that it serves, and the gateways that are asked for the list of clusters.
+    `on_app` is told whether the app takes connections. `deployments` have servers of their own.
+    """
+    clock = Clock()
+    started: list[Running] = []
+    ready = threading.Event()
+    over = asyncio.Event()
+    faults: list[object] = []
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: faults.append(context))
+        guard = None if guarded is None else WriteGuard("c1", lambda: guarded[0], guarded[1])
+        made = Sidecar(
+            *(responder(), ("127.0.0.1", 0), ("127.0.0.1", to), raw),
+            http2=http2,
+            connections=connections,
+            guard=guard,
+            on_app=on_app,
+            deployments=deployments,
+        )
+        await made.start()
+        if guard is not None:
+            guard.start()
+        started.append(Running(made, loop, made.port, clock))
+        ready.set()
+        await over.wait()
+        await made.stop(0.05)
+        if guard is not None:
+            await guard.stop()
+
+    thread = threading.Thread(target=lambda: asyncio.run(main()))
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (sidecar_module, upstream, http, raw_module):
+            patch.setattr(module, "time", clock)
+        thread.start()
+        assert ready.wait(PATIENCE)
+        try:
+            yield started[0]
+        finally:
+            started[0].call(over.set)
+            thread.join(PATIENCE)
+    assert not thread.is_alive()
+    assert faults == []
+    assert started[0].sidecar.connections == 0

@@ -1,0 +1,150 @@
+"""A host that dials out, and the gateway's end of its tunnels by hand."""
+
+import asyncio
+import contextlib
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.identity import Identity, encode64
+from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
+from smartgw_hosts.tunnel.judge import Admission, OpeningNonce, TunnelTrust, judge
+from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, opening_length, read_opening
+from tests.support.http2 import Http2Client
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE
+
+CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
+IDENTITY = Identity.from_seed(b"7" * 32)
+ENROLMENT = Enrolment(HOST, IDENTITY.public_key, CLUSTER, (APP,))
+TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLMENT}, {}, {}, True)
+_NAMES = FieldNames(lambda _: PASS)
+
+
+class Accepted(Downstream):
+    """A connection that was accepted."""
+
+    def __init__(self, accepted: socket.socket) -> None:
+        self.socket = accepted
+        self.socket.settimeout(PATIENCE)
+        self.buffer, self.got = bytearray(), bytearray()
+        self.ended = ""
+
+    def request_head(self) -> bytes:
+        """The next head, without its empty line."""
+        while (end := self.buffer.find(b"\r\n\r\n")) < 0:
+            assert self.receive(), "the host has ended the connection"
+        head = bytes(self.buffer[:end])
+        del self.buffer[: end + 4]
+        return head
+
+
+class HandMadeGateway:
+    """A place that takes tunnels. `place` names it, as a new process has a new name."""
+
+    def __init__(self) -> None:
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.listener.settimeout(PATIENCE)
+        self.place = "0123456789abcdef"
+        self.admissions: list[Admission] = []
+        self._accepted: Accepted | None = None
+
+    @property
+    def url(self) -> str:
+        """Where the host dials."""
+        return f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+
+    def downstream(self) -> Accepted:
+        """The connection on which the next client speaks HTTP/2."""
+        assert self._accepted is not None
+        return self._accepted
+
+    def greet(self) -> tuple[Accepted, Greeting]:
+        """Accept a connection and send the greeting."""
+        accepted = Accepted(self.listener.accept()[0])
+        assert accepted.request_head().startswith(b"GET /.well-known/smartgw/tunnel HTTP/1.1")
+        greeting = Greeting(CLUSTER, self.place, encode64(secrets.token_bytes(NONCE_BYTES)))
+        body = greeting.encode()
+        accepted.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body), body)
+        return accepted, greeting
+
+    def admit(self) -> tuple[Accepted, Admission]:
+        """Accept a connection and judge its opening."""
+        accepted, greeting = self.greet()
+        length = opening_length(parse_request(accepted.request_head(), _NAMES, Bounds()))
+        while len(accepted.buffer) < length:
+            assert accepted.receive()
+        opening = read_opening(bytes(accepted.buffer), length)
+        accepted.buffer.clear()
+        admission = judge(opening, OpeningNonce(greeting.nonce, 0.0), TRUST, 0.0, time.time())
+        self.admissions.append(admission)
+        return accepted, admission
+
+    def tunnel(self) -> Http2Client:
+        """Accept a tunnel, and name this place."""
+        self._accepted, _ = self.admit()
+        self._accepted.send(
+            b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n"
+            b"Upgrade: smartgw-tunnel/1\r\n\r\n"
+        )
+        client = Http2Client(self, APP)
+        told = b'{"place": "%b", "places": [{"id": "%b"}]}' % ((self.place.encode(),) * 2)
+        number = client.request("/.well-known/smartgw/places", "PUT", body=told)
+        assert client.answer(number).status == 204
+        return client
+
+
+@contextmanager
+def dialling(
+    gateway: HandMadeGateway, to: int, *, superseded: bool = False
+) -> Iterator[Callable[[], None]]:
+    """Run a host of the app at 127.0.0.1:`to`. Gives what ends it.
+
+    `superseded`: it ends by itself, because a newer process of this host runs.
+    """
+    started = threading.Event()
+    over = asyncio.Event()
+    faults: list[object] = []
+    loops: list[asyncio.AbstractEventLoop] = []
+
+    async def main() -> None:
+        loops.append(asyncio.get_running_loop())
+        loops[0].set_exception_handler(lambda _, context: faults.append(context))
+        agent = TunnelAgent(
+            gateways=[gateway.url],
+            to=("127.0.0.1", to),
+            apps=[APP],
+            host_id=HOST,
+            identity=IDENTITY,
+            tunnels=1,
+        )
+        async with agent:
+            started.set()
+            if superseded:
+                with pytest.raises(Superseded):
+                    await asyncio.wait_for(agent.wait(), PATIENCE)
+                return
+            await over.wait()
+
+    def end() -> None:
+        with contextlib.suppress(RuntimeError):  # it has ended already
+            loops[0].call_soon_threadsafe(over.set)
+
+    thread = threading.Thread(target=lambda: asyncio.run(main()))
+    thread.start()
+    assert started.wait(PATIENCE)
+    try:
+        yield end
+    finally:
+        end()
+        gateway.listener.close()
+        thread.join(2 * PATIENCE)
+    assert not thread.is_alive()
+    assert faults == []

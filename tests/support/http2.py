@@ -1,0 +1,189 @@
+"""An HTTP/2 client for black-box tests, on the library `h2`: no code of it is the gateway's."""
+
+from __future__ import annotations
+
+import ssl
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import h2.config
+import h2.connection
+import h2.events
+import h2.settings
+
+from tests.support.raw_http import Downstream, Fields
+from tests.support.tls import TlsDownstream, trusting
+
+_GOAWAY = 7
+
+
+@dataclass(slots=True)
+class Stream:
+    """What came on a stream: `reset` is the error code of a RST_STREAM, `parts` counts DATA."""
+
+    fields: Fields = field(default_factory=list)
+    body: bytearray = field(default_factory=bytearray)
+    trailers: Fields = field(default_factory=list)
+    interim: list[Fields] = field(default_factory=list)
+    ended: bool = False
+    reset: int | None = None
+    parts: int = 0
+
+    @property
+    def status(self) -> int:
+        """The answer's status, 0 before it came."""
+        return int(self.one(":status") or 0)
+
+    def one(self, name: str) -> str:
+        """The value of a field, "" when there is none."""
+        return dict(self.fields).get(name.encode(), b"").decode()
+
+
+class Reached(Protocol):
+    """What a client connects to."""
+
+    def downstream(self) -> Downstream:
+        """A connection without TLS."""
+
+
+class Http2Client:
+    """A connection; `port` is one that speaks TLS, None for prior knowledge on the plain one.
+
+    Windows open as bodies are read, unless `reads` is false.
+    """
+
+    def __init__(
+        self,
+        gateway: Reached,
+        hostname: str,
+        port: int | None = None,
+        *,
+        window: int = 65_535,
+        reads: bool = True,
+    ) -> None:
+        self.scheme, self.hostname, self.reads = (
+            "http" if port is None else "https",
+            hostname,
+            reads,
+        )
+        if port is None:
+            self.connection: Downstream = gateway.downstream()
+        else:
+            context = trusting("h2", "http/1.1")
+            tls = TlsDownstream(("127.0.0.1", port), hostname, context=context)
+            assert isinstance(tls.socket, ssl.SSLSocket)
+            assert tls.socket.selected_alpn_protocol() == "h2"
+            self.connection = tls
+        self.streams: defaultdict[int, Stream] = defaultdict(Stream)
+        self.goaway: int | None = None
+        self.h2 = h2.connection.H2Connection(
+            # Tests send what a client must not.
+            h2.config.H2Configuration(
+                validate_outbound_headers=False,
+                normalize_outbound_headers=False,
+                header_encoding=None,
+            )
+        )
+        self.h2.local_settings[h2.settings.SettingCodes.INITIAL_WINDOW_SIZE] = window
+        self.h2.initiate_connection()
+        self.flush()
+
+    def __enter__(self) -> Http2Client:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.connection.close()
+
+    def flush(self) -> None:
+        """Send what is to be sent."""
+        if data := self.h2.data_to_send():
+            self.connection.send(data)
+
+    def request(
+        self,
+        target: str = "/",
+        method: str = "GET",
+        *fields: tuple[str, str],
+        body: bytes | None = None,
+        hostname: str = "",
+        end: bool = True,
+    ) -> int:
+        """Send a request, its body as the windows allow; returns its stream."""
+        number = self.h2.get_next_available_stream_id()
+        head = [
+            (":method", method),
+            (":scheme", self.scheme),
+            (":authority", hostname or self.hostname),
+            (":path", target),
+            *fields,
+        ]
+        self.h2.send_headers(number, head, end_stream=end and body is None)
+        self.flush()
+        if body is not None:
+            self.send(number, body, end=end)
+        return number
+
+    def send(self, number: int, body: bytes, *, end: bool = True) -> None:
+        """Send more of a body; stops early when the stream has ended."""
+        view = memoryview(body)
+        while view:
+            size = min(self.h2.local_flow_control_window(number), self.h2.max_outbound_frame_size)
+            if size:
+                self.h2.send_data(number, bytes(view[:size]))
+                view = view[size:]
+                self.flush()
+            elif self.streams[number].ended or not self.receive():
+                return
+        if end:
+            self.h2.end_stream(number)
+            self.flush()
+
+    def receive(self) -> bool:
+        """Take what comes next; False when the connection has ended."""
+        if not self.connection.receive():
+            return False
+        buffer = self.connection.buffer
+        while len(buffer) >= 9 and len(buffer) >= 9 + int.from_bytes(buffer[:3]):
+            size = 9 + int.from_bytes(buffer[:3])
+            frame = bytes(buffer[:size])
+            del buffer[:size]
+            if frame[3] == _GOAWAY:
+                # The library would take nothing more, though answers are still to come.
+                self.goaway = int.from_bytes(frame[13:17])
+                continue
+            for event in self.h2.receive_data(frame):
+                self._take(event)
+        self.flush()
+        return True
+
+    def until(self, condition: Callable[[], object]) -> None:
+        """Take what comes until a condition holds, or the connection has ended."""
+        while not condition() and self.receive():
+            pass
+
+    def answer(self, number: int) -> Stream:
+        """The whole answer on a stream."""
+        stream = self.streams[number]
+        self.until(lambda: stream.ended)
+        return stream
+
+    def _take(self, event: h2.events.Event) -> None:
+        match event:
+            case h2.events.ResponseReceived():
+                self.streams[event.stream_id].fields = list(event.headers)
+            case h2.events.InformationalResponseReceived():
+                self.streams[event.stream_id].interim.append(list(event.headers))
+            case h2.events.DataReceived():
+                self.streams[event.stream_id].body += event.data
+                self.streams[event.stream_id].parts += 1
+                if self.reads and event.flow_controlled_length:
+                    self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            case h2.events.TrailersReceived():
+                self.streams[event.stream_id].trailers = list(event.headers)
+            case h2.events.StreamEnded():
+                self.streams[event.stream_id].ended = True
+            case h2.events.StreamReset():
+                stream = self.streams[event.stream_id]
+                stream.reset, stream.ended = int(event.error_code), True

@@ -1,0 +1,70 @@
+"""A host's end of an HTTP/2 connection, on the library `h2`: no code of it is the gateway's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import h2.config
+import h2.connection
+import h2.events
+import h2.settings
+
+from tests.support.upstreams import Connection, Script
+
+Settings = dict[h2.settings.SettingCodes, int]
+Field = tuple[str, str]
+
+
+class HostSide:
+    """An accepted connection that has answered the challenge."""
+
+    def __init__(self, connection: Connection, settings: Settings) -> None:
+        self.connection = connection
+        config = h2.config.H2Configuration(
+            client_side=False, header_encoding=None, validate_outbound_headers=False
+        )
+        self.h2 = h2.connection.H2Connection(config)
+        self.h2.local_settings = h2.settings.Settings(client=False, initial_values=settings)
+        self.h2.initiate_connection()
+        self.flush()
+
+    def flush(self) -> None:
+        """Send what is to be sent."""
+        if data := self.h2.data_to_send():
+            self.connection.send(data)
+
+    def events(self) -> list[h2.events.Event]:
+        """What comes next. Raises EOFError when the gateway has closed."""
+        if not self.connection.buffer:
+            self.connection.more()
+        data = bytes(self.connection.buffer)
+        self.connection.buffer.clear()
+        found = self.h2.receive_data(data)
+        self.flush()
+        return found
+
+    def answer(
+        self, number: int, body: bytes = b"ok", *, status: str = "200", fields: Sequence[Field] = ()
+    ) -> None:
+        """Send a whole answer; its body must fit into the windows."""
+        self.h2.send_headers(number, [(":status", status), *fields])
+        self.h2.send_data(number, body, end_stream=True)
+        self.flush()
+
+
+def speaking(
+    behaviour: Callable[[HostSide, h2.events.Event], object],
+    settings: Settings | None = None,
+) -> Script:
+    """A script that calls `behaviour` with each event."""
+
+    def script(connection: Connection) -> None:
+        connection.prove()
+        if not connection.buffer:
+            connection.more()
+        host = HostSide(connection, settings or {})
+        while True:
+            for event in host.events():
+                behaviour(host, event)
+
+    return script

@@ -1,0 +1,119 @@
+"""Streams large bodies through a gateway and measures its memory growth."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+
+from tests.support.gateway import Gateway, Host
+from tests.support.servers import PATIENCE
+from tests.support.upstreams import Connection, Request, Script, each
+
+MIB = 1 << 20
+BODY = 96 * MIB
+GROWTH = 2  # MiB
+BLOCK = bytes(256 << 10)
+
+
+class Peak:
+    """The highest resident size of a gateway while the block runs, above a baseline."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._done = threading.Event()
+        self.growth = 0
+
+    def __enter__(self) -> Peak:
+        self._base = self._gateway.rss()
+        self._thread = threading.Thread(target=self._watch, daemon=True)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._done.set()
+        self._thread.join()
+
+    def _watch(self) -> None:
+        while not self._done.wait(0.02):
+            self.growth = max(self.growth, self._gateway.rss() - self._base)
+
+
+def settled_growth(transfer: Callable[[], None], *gateways: Gateway) -> float:
+    """MiB by which the memory of one of the gateways grows at most while `transfer` runs.
+
+    The least of three: what a process keeps after doing something for the first time, whenever
+    that is, has nothing to do with what it passes. It is a few MiB then, and never what was passed.
+    """
+    least = float("inf")
+    for _ in range(3):
+        with contextlib.ExitStack() as watching:
+            peaks = [watching.enter_context(Peak(gateway)) for gateway in gateways]
+            transfer()
+        grown = [peak.growth / MIB for peak in peaks]
+        assert max(grown) < 5 * GROWTH, grown
+        least = min(least, max(grown))
+        if least < GROWTH:
+            break
+    return least
+
+
+def sink_and_source(hold: threading.Event) -> Script:
+    """`GET /<n>` gives n bytes; a POST's body is read once `hold` is set, its length is
+    answered.
+    """
+
+    def behaviour(connection: Connection, request: Request) -> None:
+        if request.method == "GET":
+            size = int(request.raw_target[1:])
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size)
+            for _ in range(size // len(BLOCK)):
+                connection.send(BLOCK)
+            return
+        hold.wait(PATIENCE)
+        left = int(request.one("content-length"))
+        left -= len(connection.buffer)
+        connection.buffer.clear()
+        while left:
+            data = connection.socket.recv(min(left, 1 << 20))
+            if not data:
+                raise EOFError
+            left -= len(data)
+        connection.reply(b"taken")
+
+    return each(behaviour)
+
+
+def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:
+    """Ask for `size` bytes, read none for `stall` seconds, then all."""
+    with gateway.downstream(receive_buffer=64 << 10) as client:
+        client.send(f"GET /{size} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        time.sleep(stall)
+        answer = client.final_head()
+        assert (answer.status, answer.one("content-length")) == (200, str(size))
+        left = size - len(client.buffer)
+        while left:
+            data = client.socket.recv(min(left, 1 << 20))
+            assert data, f"ended with {left} bytes to come"
+            left -= len(data)
+
+
+def upload(gateway: Gateway, host: Host, size: int) -> None:
+    """Send `size` bytes as fast as they are taken."""
+    with gateway.downstream() as client:
+        client.send(
+            f"POST /up HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {size}\r\n\r\n".encode()
+        )
+        for _ in range(size // len(BLOCK)):
+            client.send(BLOCK)
+        assert client.answer("POST").body == b"taken"
+
+
+def upload_held(
+    gateway: Gateway, host: Host, size: int, hold: threading.Event, stall: float
+) -> None:
+    """Send `size` bytes to a host of `sink_and_source` that reads none for `stall` seconds."""
+    hold.clear()
+    threading.Timer(stall, hold.set).start()
+    upload(gateway, host, size)

@@ -1,0 +1,194 @@
+"""Starts programs for tests: our own as forks of a process that has imported them.
+
+A gateway takes a second of CPU to import what it needs, and the suite starts hundreds of programs.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from tests.support.paths import REPO
+
+MEASURING_COVERAGE = "COVERAGE_PROCESS_CONFIG" in os.environ
+
+_BEFORE_IMPORTS = ("PYTHON", "LD_", "SMARTGW_NATIVE")
+"""How the names begin of variables that an interpreter or an import reads: who changes one of them
+needs an interpreter of its own."""
+
+
+def _decisive() -> dict[str, str]:
+    names = (name for name in os.environ if name.startswith(_BEFORE_IMPORTS))
+    return {name: os.environ[name] for name in names if not name.startswith("PYTEST")}
+
+
+_MADE_WITH = _decisive()
+
+
+def takes(command: Sequence[str]) -> bool:
+    """Whether a fork of the nursery does what the command does."""
+    python, *module = command[:3]
+    return (
+        (python, module[:1]) == (sys.executable, ["-m"])
+        and module[1].partition(".")[0] in ("smartgw", "tests")
+        and _decisive() == _MADE_WITH
+    )
+
+
+class Nursery:
+    """The process that has imported the gateway; it ends with the process of its tests."""
+
+    def __init__(self) -> None:
+        self._asking = threading.Lock()
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "tests.support.nursery"],
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                start_new_session=True,
+                cwd=REPO,
+            )
+
+    def start(
+        self,
+        command: Sequence[str],
+        output: int,
+        errors: int,
+        *,
+        cwd: Path | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> int:
+        """Start a program that prints to these descriptors; returns its process id."""
+        wanted = {"command": list(command), "imported": takes(command)}
+        where = {"cwd": str(cwd or os.getcwd()), "env": dict(os.environ if env is None else env)}
+        return self.ask({**wanted, **where}, output, errors)
+
+    def ask(self, question: dict[str, Any], *files: int) -> int:
+        """Send one question to `main` and return its answer."""
+        with self._asking:
+            socket.send_fds(self._socket, [json.dumps(question).encode()], files)
+            return int(self._socket.recv(64))
+
+
+_first = threading.Lock()
+
+
+def nursery() -> Nursery:
+    """Return the nursery of this process, made when it is first asked for."""
+    with _first:
+        return _nursery()
+
+
+@functools.cache
+def _nursery() -> Nursery:
+    return Nursery()
+
+
+class Forked:
+    """One program, with those of Popen's members that servers use."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._end = os.pidfd_open(pid)
+
+    def poll(self) -> int | None:
+        """Return the exit code, None while it runs."""
+        return self._wait(0)
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Return the exit code. Raises subprocess.TimeoutExpired."""
+        code = self._wait(timeout)
+        if code is None:
+            raise subprocess.TimeoutExpired("a forked program", timeout or 0)
+        return code
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def _wait(self, timeout: float | None) -> int | None:
+        if self.returncode is None and select.select([self._end], [], [], timeout)[0]:
+            self.returncode = nursery().ask({"ended": self.pid})
+            os.close(self._end)
+        return self.returncode
+
+
+def _save_coverage_on_signal() -> None:
+    """In a fork, make SIGUSR2 exit through `os._exit`, which coverage patches to save its data."""
+
+    def wait() -> None:
+        signal.sigwait({signal.SIGUSR2})
+        os._exit(1)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+    threading.Thread(target=wait, daemon=True).start()
+
+
+def main() -> None:
+    """Answer questions: start a program, or say how one ended."""
+    from smartgw import native
+
+    native.install()
+    import uvloop
+
+    import smartgw.app
+    import smartgw.cli.demo
+    import smartgw.cli.serve
+    import smartgw.demo.app
+    import tests.support.gateway
+    from smartgw.demo import forks
+
+    assert uvloop
+    assert smartgw.app
+    assert smartgw.demo.app
+    assert smartgw.cli.demo
+    assert smartgw.cli.serve
+    assert tests.support.gateway
+    if MEASURING_COVERAGE:
+        os.register_at_fork(after_in_child=_save_coverage_on_signal)
+    tempfile.tempdir = None  # each program looks for its own
+    asked = socket.socket(fileno=os.dup(0))
+    while True:
+        text, files, _, _ = socket.recv_fds(asked, 1 << 20, 2)
+        if not text:
+            return
+        question = json.loads(text)
+        if "ended" in question:
+            answer = os.waitstatus_to_exitcode(os.waitpid(question["ended"], 0)[1])
+            asked.send(b"%d" % answer)
+        else:
+            os.chdir(question["cwd"])
+            output, errors = files
+            answer = forks.start(
+                question["command"],
+                question["env"],
+                output,
+                errors=errors,
+                imported=question["imported"],
+            )
+            asked.send(b"%d" % answer)
+        for file in files:
+            os.close(file)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,119 @@
+"""Somebody's own app, which knows nothing of Smart Gateway.
+
+`python -m tests.support.plain_app PORT NAME`.
+
+It answers as web frameworks do: a page, a form, an upload, a WebSocket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import sys
+from collections.abc import Mapping
+from types import TracebackType
+from typing import Any, Self
+
+from aiohttp import ClientSession, ClientTimeout, web
+
+from tests.support.demo import is_open
+from tests.support.gateway import wait_until
+from tests.support.programs import Program
+from tests.support.servers import free_port
+
+PIECE = bytes(range(256)) * 1024
+UPLOAD = 3 * len(PIECE)
+
+
+async def _hello(request: web.Request) -> web.Response:
+    return web.Response(text=f"{request.app['name']}: {request.method}")
+
+
+async def _upload(request: web.Request) -> web.Response:
+    digest = hashlib.sha256()
+    async for piece in request.content.iter_any():
+        digest.update(piece)
+    return web.json_response({"sha256": digest.hexdigest()})
+
+
+async def _echo(request: web.Request) -> web.WebSocketResponse:
+    socket = web.WebSocketResponse()
+    await socket.prepare(request)
+    async for message in socket:
+        await socket.send_str(f"{request.app['name']}: {message.data}")
+    return socket
+
+
+class OwnApp:
+    """The app in a process of its own; `with OwnApp("mine") as app`, on a free port or `port`."""
+
+    def __init__(self, name: str, port: int | None = None) -> None:
+        self.name = name
+        self.port = port or free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    def __enter__(self) -> Self:
+        self._process = Program(
+            [sys.executable, "-m", "tests.support.plain_app", str(self.port), self.name]
+        )
+        wait_until(lambda: is_open(f"127.0.0.1:{self.port}"), within=60)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._process.kill()
+        self._process.communicate()
+
+
+async def use(url: str, hostname: str, name: str) -> Mapping[str, Any]:
+    """Use an app named `name` in every way; return what each gave, True where it was right."""
+    upload = hashlib.sha256(PIECE * 3).hexdigest()
+
+    async def pieces() -> Any:
+        for _ in range(3):
+            yield PIECE
+            await asyncio.sleep(0)
+
+    fields = {"Host": hostname}
+    async with ClientSession(headers=fields, timeout=ClientTimeout(30)) as session:
+        found: dict[str, Any] = {}
+        async with session.get(f"{url}/") as answer:
+            found["GET"] = (await answer.text()) == f"{name}: GET" or answer.status
+            found["limit"] = answer.headers.get("X-RateLimit-Limit")
+        async with session.post(f"{url}/", data={"a": "b"}) as answer:
+            found["POST"] = (await answer.text()) == f"{name}: POST" or answer.status
+        async with session.put(f"{url}/upload", data=pieces()) as answer:
+            told = await answer.text()
+            found["upload"] = answer.status == 200 and json.loads(told)["sha256"] == upload
+        async with session.ws_connect(f"{url}/ws") as socket:
+            await socket.send_str("hello")
+            found["WebSocket"] = (await socket.receive_str()) == f"{name}: hello"
+    return found
+
+
+USED: Mapping[str, Any] = {
+    "GET": True,
+    "POST": True,
+    "upload": True,
+    "WebSocket": True,
+    "limit": "6000",
+}
+
+
+def main() -> None:
+    """Serve until killed."""
+    app = web.Application()
+    app["name"] = sys.argv[2]
+    app.router.add_route("*", "/", _hello)
+    app.router.add_put("/upload", _upload)
+    app.router.add_get("/ws", _echo)
+    web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), print=None)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,31 @@
+"""Builds host records and evaluates their problems."""
+
+from smartgw.problems.hosts import HostWatch
+from smartgw.problems.judge import judge
+from smartgw.problems.problem import Problem
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.registry.records import HostRecord, HostState
+from tests.support.reported_errors import GATEWAY
+
+KEY = Identity.from_seed(bytes(32)).public_key
+
+
+def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
+    """A host of shop that has been verified once."""
+    state = HostState.HEALTHY if reason == "verified" else HostState.UNHEALTHY
+    return HostRecord(
+        *(name, 1, "http://10.0.0.6:9000", KEY, ("shop",), ()),
+        *(100, "", "1", state, reason, 0.0),
+        verified_at=1.0,
+        detail=detail,
+    )
+
+
+def problems(
+    watch: HostWatch, now: float = 0.0, skewed: tuple[HostRecord, ...] = (), *, owner: bool = True
+) -> list[Problem]:
+    """What is told of a cluster whose apps are all registered."""
+    faults = watch.faults(
+        now, skewed=skewed, owns=lambda app: owner, expected=lambda app: True, peers=True
+    )
+    return list(judge(filter(None, faults), GATEWAY))

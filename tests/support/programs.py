@@ -1,0 +1,58 @@
+"""Programs whose output a test reads: our own are forks of the nursery."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.support.nursery import Forked, nursery
+from tests.support.servers import PATIENCE
+
+SMARTGW = (sys.executable, "-m", "smartgw")
+
+
+class Program(Forked):
+    """A program that ends with the process of the tests."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        cwd: Path | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        output, end = os.pipe()
+        self.stdout = os.fdopen(output, encoding="utf-8")
+        self._errors = os.memfd_create("errors")
+        try:
+            super().__init__(nursery().start(command, end, self._errors, cwd=cwd, env=env))
+        finally:
+            os.close(end)
+
+    @property
+    def errors(self) -> str:
+        """What it has printed to its standard error so far."""
+        return os.pread(self._errors, 1 << 20, 0).decode()
+
+    def communicate(self, timeout: float | None = None) -> tuple[str, str]:
+        """Return the rest of its output, which must fit into a pipe, and all errors, at its end."""
+        self.wait(timeout)
+        if self.stdout.closed:
+            return "", ""
+        said = self.stdout.read(), self.errors
+        self.close()
+        return said
+
+    def close(self) -> None:
+        """Read no more of it."""
+        self.stdout.close()
+        os.close(self._errors)
+
+
+def run(*words: str) -> tuple[int, str, str]:
+    """Run `smartgw` with these words; return its exit code, its output and its errors."""
+    program = Program([*SMARTGW, *words])
+    output, errors = program.communicate(PATIENCE)
+    return program.wait(), output, errors

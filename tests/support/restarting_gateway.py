@@ -1,0 +1,107 @@
+"""A gateway that persists its hosts on disk, for tests of restarts and crashes."""
+
+import json
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from tests.support.gateway import (
+    Cluster,
+    Config,
+    Gateway,
+    Publisher,
+    wait_until,
+)
+
+
+class KeepingGateway(Gateway):
+    """A gateway with a folder for its state, which outlives it; `busy` writes without a pause."""
+
+    def __init__(self, cluster: Cluster, folder: Path, *, busy: bool = False, **more: Any) -> None:
+        changes: Config = {
+            "state": {"dir": str(folder)},
+            "processes": {"unready_wait": 0.0, "drain": 1.0},
+            **more,
+        }
+        super().__init__(cluster, changes)
+        self.busy = busy
+        cluster.gateways.append(self)
+
+    def command(self) -> list[str]:
+        command = super().command()
+        return (
+            [sys.executable, "-m", "tests.support.snapshot_writer", *command[3:]]
+            if self.busy
+            else command
+        )
+
+    def readiness(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(self.internal("/readyz")[1])
+        return found
+
+    def snapshot(self) -> dict[str, Any]:
+        """What status says of the snapshot."""
+        found: dict[str, Any] = json.loads(self.internal("/api/v3/status")[1])["state"]["snapshot"]
+        return found
+
+    def spawn_and_wait(self) -> None:
+        """Start it and wait until it lives, ready or not."""
+        self.spawn()
+        wait_until(self._lives, what="the gateway to live")
+
+    def _lives(self) -> bool:
+        try:
+            return self.internal("/healthz")[0] == 200
+        except OSError:
+            return False
+
+    def says(self, text: str) -> bool:
+        """Whether readiness says this of something."""
+        readiness = self.readiness()
+        return any(text in line for line in (*readiness["missing"], *readiness["degraded"]))
+
+
+def bus_back(cluster: Cluster) -> None:
+    """Restart the bus, and let the hosts speak on it again."""
+    cluster.nats.start()
+    cluster.bus.close()
+    cluster.bus = Publisher(cluster.nats.port)
+    cluster.stir()
+
+
+def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
+    """Kill a gateway so many times, the last time with the bus away, and see it start well."""
+    gateway = KeepingGateway(cluster, folder, busy=True)
+    gateway.start()
+    hosts = [cluster.host() for _ in range(3)]
+    wait_until(lambda: gateway.snapshot()["generation"] > 10)
+    # That nobody has registered an app is remembered too: without it no start is complete.
+    wait_until((folder / "desired").exists, what="the registered apps are kept")
+    generation = 0
+    for number in range(times):
+        time.sleep(0.003 * number % 0.1)
+        gateway.kill()
+        if number == times - 1:
+            cluster.nats.kill()
+        gateway.spawn_and_wait()
+        wait_until(lambda: all(gateway.state(h.host_id) == "healthy" for h in hosts))
+        hostname = hosts[0].hostname
+        wait_until(partial(_serves, gateway, hostname), what="an app is served")
+        snapshot = gateway.snapshot()
+        assert snapshot["restored"]["hosts"] == 3
+        assert (snapshot["refused"], snapshot["fault"]) == (None, None)
+        assert snapshot["generation"] >= generation
+        generation = snapshot["generation"]
+        if number < times - 1:
+            wait_until(partial(_has_written_since, gateway, generation))
+    assert list(folder.glob("*refused*")) == []
+
+
+def _serves(gateway: KeepingGateway, hostname: str) -> bool:
+    return gateway.ask(hostname).status == 200
+
+
+def _has_written_since(gateway: KeepingGateway, generation: int) -> bool:
+    return int(gateway.snapshot()["generation"]) > generation + 1

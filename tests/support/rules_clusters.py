@@ -1,0 +1,104 @@
+"""Clusters whose apps have rules of their own, and the servers that these rules name."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import ssl
+import time
+from base64 import b64encode
+from collections.abc import Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from smartgw_certs.local import LocalAuthority, new_authority
+from tests.support.federation import Federation
+from tests.support.gateway import Gateway, wait_until
+from tests.support.upstreams import Connection, Script, Upstream, serve
+
+FAR = "localhost"
+"""The only name that every machine resolves."""
+
+
+class Ruled(Federation):
+    """Clusters that share their state. `authority` signs for addresses that are no hosts'."""
+
+    def __init__(self, folder: Path, ids: Sequence[str] = ("c1", "c2"), **upstream: object) -> None:
+        """`upstream`: settings of that section."""
+        self.authority = new_authority("tests of addresses", FAR, time.time())
+        ca = folder / "urls.pem"
+        ca.write_bytes(self.authority.root)
+        self._marks = count()
+        settings = {"upstream": {"tls_ca": str(ca), **upstream}}
+        super().__init__(folder, ids, settings=settings, jetstream=True)
+
+    def put(self, path: str, body: object) -> None:
+        """Write the record of an app, or its rules."""
+        status, answer = self.gateways["c1"].internal(f"/api/v3/apps/{path}", "PUT", body)
+        assert status in (200, 201), answer
+
+    def rule(self, app: str, rules: dict[str, Any], **record: object) -> None:
+        """Give an app these rules, and wait until all clusters go by them."""
+        self.put(app, {"tenant": "acme", **record})
+        hostname = self.hostname(str(record.get("label", app)))
+        mark = f"rules-{next(self._marks)}"
+        last = {"name": mark, "match": [{"path": f"/{mark}"}]}
+        self.put(f"{app}/rules", {**rules, "routes": [*rules["routes"], last]})
+
+        def follows(gateway: Gateway) -> bool:
+            found = explained(gateway, hostname, f"/{mark}")["route"]
+            return found is not None and found["name"] == mark
+
+        for gateway in self.gateways.values():
+            wait_until(lambda gateway=gateway: follows(gateway), what="the rules in force")  # type: ignore[misc]
+
+    def sent_to(self, upstream: dict[str, Any], **route: object) -> str:
+        """The hostname of a new app whose requests all go to this upstream."""
+        app = self.app("c1")
+        rules = {"routes": [{"name": "all", "to": "far", **route}], "upstreams": {"far": upstream}}
+        self.rule(app, rules)
+        return self.hostname(app)
+
+
+def explained(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any]:
+    """What a gateway would do with a request."""
+    asked = urlencode({"host": hostname, "path": path})
+    status, body = gateway.internal(f"/api/v3/explain?{asked}")
+    assert status == 200, body
+    found: dict[str, Any] = json.loads(body)
+    return found
+
+
+class TlsServer:
+    """A server at `localhost` whose certificate is for `name`."""
+
+    def __init__(
+        self, folder: Path, authority: LocalAuthority, name: str = FAR, now: float = 0
+    ) -> None:
+        chain, key = authority.sign([name], now or time.time())
+        file = folder / "server.pem"
+        file.write_bytes(key + chain)
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(file)
+        self.upstream = Upstream(self._over_tls(serve))
+        self.url = f"https://{FAR}:{self.upstream.port}"
+        self.key = key_of(chain)
+
+    def _over_tls(self, script: Script) -> Script:
+        def run(connection: Connection) -> None:
+            connection.socket = self.context.wrap_socket(connection.socket, server_side=True)
+            script(connection)
+
+        return run
+
+
+def key_of(chain: bytes) -> str:
+    """The hash of a certificate's public key, as rules have it."""
+    key = x509.load_pem_x509_certificate(chain).public_key()
+    der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return f"sha256//{b64encode(hashlib.sha256(der).digest()).decode()}"

@@ -1,0 +1,177 @@
+"""Real gateways with tenants, gateways apart from them, and a source that sends any file."""
+
+import http.client
+import json
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from tests.support.api import issuer as issuing
+from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
+from tests.support.servers import PATIENCE, Nats
+
+SIGNER = identity_of("the cluster")
+
+
+@dataclass(frozen=True)
+class Told:
+    """An answer of the API, without what differs from one request to the next."""
+
+    status: int
+    body: Any
+    fields: Mapping[str, str]
+
+    @property
+    def outcome(self) -> tuple[int, str]:
+        """The status, and the reason of an error."""
+        return self.status, self.body["error"]["reason"] if self.status >= 400 else ""
+
+
+class Platform:
+    """A gateway with the bucket, a key for bundles and one for secrets."""
+
+    def __init__(self, cluster: Cluster, **changes: Any) -> None:
+        self.cluster, self.folder = cluster, cluster.nats.folder
+        self.vault = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
+        self.settings = issuing.settings(self.folder) | {
+            "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
+            "vault": self.vault,
+            **changes,
+        }
+        self.settings["auth"]["trusted_terminators"] = ["127.0.0.1/32"]
+        self.gateway = cluster.gateway(self.settings)
+        self.url = f"http://127.0.0.1:{self.gateway.internal_port}"
+
+    def call(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        token: str = "",
+        fields: Mapping[str, str] = {},
+    ) -> Told:
+        """Call a path below /api/v3, by default as a service of the platform."""
+        sent = {"Authorization": f"Bearer {token or issuing.token()}", "X-Request-Id": "same"}
+        sent |= {"Content-Type": "application/json", **fields}
+        port = self.gateway.internal_port
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE + 60)
+        try:
+            target = path if path.startswith("/") else f"/api/v3/{path}"
+            connection.request(method, target, None if body is None else json.dumps(body), sent)
+            response = connection.getresponse()
+            kind = response.headers.get_content_type()
+            data = b"" if kind == "text/event-stream" else response.read()
+        finally:
+            connection.close()
+        lasting = {n: v for n, v in response.getheaders() if n != "Date" and "RateLimit" not in n}
+        return Told(response.status, json.loads(data) if kind.endswith("json") else data, lasting)
+
+    def done(self, method: str, path: str, body: object = None, token: str = "") -> Any:
+        """The body of a call that must succeed."""
+        told = self.call(method, path, body, token)
+        assert told.status < 300, told.body
+        return told.body
+
+    def row(self, name: str) -> dict[str, Any]:
+        """What `smartgw gateways` shows of a gateway, or nothing."""
+        rows = self.done("GET", "gateways")["gateways"]
+        return next((row for row in rows if row["gateway"] == name), {})
+
+    def apart(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
+        """Register a gateway apart and return it, not started."""
+        made = self.done("PUT", f"gateways/{name}", {"tenants": [tenant]})
+        return gateway_apart(self.cluster, made, [*urls] or [self.url], **changes)
+
+
+def gateway_apart(
+    cluster: Cluster, made: Mapping[str, str], urls: list[str], **changes: Any
+) -> Gateway:
+    """A gateway apart with this id, key and token. Its folder has `token` and `state`."""
+    state = {"from": urls, "keys": [made["key"]], "token_file": "token", "dir": "state"}
+    changes = {"processes": {"unready_wait": 0}, **changes}
+    gateway = Gateway(cluster, {"gateway": made["gateway"], "state": state, **changes})
+    (gateway.folder / "token").touch(0o600)
+    (gateway.folder / "token").write_text(f"{made['token']}\n")
+    return gateway
+
+
+@contextmanager
+def platform_of(
+    cluster_id: str = "c1", nats: Nats | None = None, **changes: Any
+) -> Iterator[Platform]:
+    """A platform on a bus of its own."""
+    nats = (nats or Nats(jetstream=True)).start()
+    cluster = Cluster(cluster_id, nats)
+    try:
+        yield Platform(cluster, **changes)
+    finally:
+        cluster.stop()
+        nats.stop()
+
+
+class FileSource(ThreadingHTTPServer):
+    """Sends files to a gateway apart, and hears its reports. These go on to `platform`, if any."""
+
+    def __init__(self, platform: Platform | None = None) -> None:
+        super().__init__(("127.0.0.1", 0), _SourceHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.platform = platform
+        self.offer: tuple[bytes, int] | None = None
+        self.report: dict[str, Any] = {}
+        self._offers = 1 << 40
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def verdict(self, data: bytes) -> str | None:
+        """Offer a file to a gateway that is not live. Return why it refuses it, or None."""
+        self._offers += 1
+        self.report, self.offer = {}, (data, self._offers)
+        found: list[str | None] = []
+
+        def answered() -> object:
+            state = self.report.get("state") or {"refused": [], "version": ""}
+            refused = state["refused"]
+            if state["version"] and state["version"].encode() in data and not refused:
+                found.append(None)
+            found.extend(
+                one["reason"]
+                for one in refused
+                if one["generation"] == self._offers or one["reason"] == "missing_plugin"
+            )
+            return found
+
+        wait_until(answered, what=lambda: self.report)
+        self.offer = None
+        return found[0]
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+    def handle_error(self, *_: object) -> None:
+        """A gateway may be killed in the middle of a request."""
+
+
+class _SourceHandler(BaseHTTPRequestHandler):
+    server: FileSource
+
+    def do_GET(self) -> None:
+        data, generation = self.server.offer or (b"", 0)
+        self.send_response(200 if generation else 503)
+        self.send_header("Smartgw-Generation", str(generation))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def do_POST(self) -> None:
+        report = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.server.platform is not None:
+            token = self.headers["Authorization"].split()[1]
+            self.server.platform.call("POST", self.path, report, token)
+        self.server.report = report
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass

@@ -1,0 +1,100 @@
+"""Certificates and TLS clients for black-box tests: an authority of the tests' own."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import time
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+
+from smartgw_certs.local import LocalAuthority, new_authority
+from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Config, Gateway
+from tests.support.raw_http import Answer, Downstream
+from tests.support.servers import PATIENCE, free_port
+
+WILDCARDS = (BASE_DOMAIN, f"*.{BASE_DOMAIN}", BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
+
+
+@cache
+def authority() -> LocalAuthority:
+    """One that may sign for every name below `test`."""
+    return new_authority("smartgw tests", "test", time.time())
+
+
+def write_certificate(
+    folder: Path, name: str = "site", names: Sequence[str] = WILDCARDS[:2], now: float = 0
+) -> dict[str, str]:
+    """Write a certificate and its key; returns a table of `certs.files`."""
+    chain, key = authority().sign(names, now or time.time())
+    paths = {"certificate": folder / f"{name}.pem", "key": folder / f"{name}.key"}
+    for kind, content in (("key", key), ("certificate", chain)):
+        fresh = paths[kind].with_suffix(".new")
+        fresh.touch(mode=0o600)
+        fresh.write_bytes(content)
+        os.replace(fresh, paths[kind])
+    return {kind: str(path) for kind, path in paths.items()}
+
+
+def serving_https(folder: Path, **certs: object) -> tuple[int, Config]:
+    """A port, and the changes with which a gateway serves HTTPS there, and plain HTTP as well."""
+    port = free_port()
+    certs = {"files": [write_certificate(folder)], "redirect": False, **certs}
+    return port, {"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs}
+
+
+def trusting(*protocols: str) -> ssl.SSLContext:
+    """A client that trusts the tests' authority alone."""
+    context = ssl.create_default_context(cadata=authority().root.decode())
+    if protocols:
+        context.set_alpn_protocols(list(protocols))
+    return context
+
+
+class TlsDownstream(Downstream):
+    """A client connection over TLS; `name` is the hostname that it asks for, "" for none."""
+
+    socket: ssl.SSLSocket
+
+    def __init__(
+        self,
+        address: tuple[str, int],
+        name: str = f"x.{BASE_DOMAIN}",
+        *,
+        context: ssl.SSLContext | None = None,
+        before: bytes = b"",
+        source: str = "",
+    ) -> None:
+        super().__init__(address, timeout=PATIENCE, source=source)
+        self.socket.sendall(before)
+        context = context or trusting()
+        context.check_hostname = bool(name) and context.check_hostname
+        try:
+            self.socket = context.wrap_socket(
+                self.socket, server_hostname=name or None, suppress_ragged_eofs=False
+            )
+        except BaseException:
+            self.socket.close()
+            raise
+
+    def half_close(self) -> None:
+        """Send FIN without close_notify, as many clients do, and keep reading."""
+        # An SSLSocket's own would take what comes then for plain bytes.
+        socket.socket.shutdown(self.socket, socket.SHUT_WR)
+
+    def receive(self) -> bool:
+        try:
+            return super().receive()
+        except ssl.SSLEOFError:
+            self.ended = "reset"
+            return False
+
+
+def ask(gateway: Gateway, port: int, hostname: str, target: str = "/", *fields: str) -> Answer:
+    """One GET over TLS."""
+    with TlsDownstream(("127.0.0.1", port), hostname) as client:
+        lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields, "", ""]
+        client.send("\r\n".join(lines).encode())
+        return client.answer()

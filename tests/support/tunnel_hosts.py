@@ -1,0 +1,164 @@
+"""Hosts that dial gateways of a test's cluster: in a thread, and as the command."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from smartgw_hosts import keyfile
+from smartgw_hosts.tunnel.agent import TunnelAgent
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Config,
+    Gateway,
+    identity_of,
+    seed_file,
+    wait_until,
+)
+from tests.support.paths import REPO
+from tests.support.servers import PATIENCE, Server, free_port
+from tests.support.upstreams import Script, Upstream, serve
+
+
+def over_tls(folder: Path, address: str = "127.0.0.1") -> tuple[Config, str, str]:
+    """Return settings with which a gateway takes tunnels over TLS, its URL, and the key to pin."""
+    seed, port = folder / "cluster.seed", free_port()
+    pin = keyfile.generate(seed).public_key.text
+    changes = {
+        "listen": {"links": f"{address}:{port}"},
+        "identity": {"seed_file": str(seed)},
+        "tunnels": {"names": [address]},
+    }
+    return changes, f"https://{address}:{port}", pin
+
+
+def node_example() -> str:
+    """Return the host in JavaScript that the documentation has."""
+    page = (REPO / "docs/tunnels.md").read_text()
+    example = re.search(r"```js\n(.*?)```", page, re.DOTALL)
+    assert example is not None
+    return example[1]
+
+
+def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
+    """Return how many tunnels of a host were opened before a monotonic time, and how many since."""
+    passed = time.monotonic() - moment
+    ages = [tunnel["seconds"] for tunnel in gateway.known(host_id).get("tunnels", ())]
+    before = sum(age >= passed for age in ages)
+    return before, len(ages) - before
+
+
+class DiallingHost(Server):
+    """`smartgw host --tunnel`. `options` are further words, `before` those before the command."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        app: str,
+        host_id: str,
+        to_port: int,
+        url: str,
+        *options: str,
+        before: Sequence[str] = (),
+    ) -> None:
+        super().__init__()
+        self.cluster, self.host_id = cluster, host_id
+        self.hostname = f"{app}.{BASE_DOMAIN}"
+        key = seed_file(self.folder / "host.seed", host_id)
+        self._command = [
+            *(*before, sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{to_port}"),
+            *("--tunnel", url, "--app", app, "--id", host_id, "--key", str(key), *options),
+        ]
+
+    def command(self) -> list[str]:
+        return self._command
+
+    def ready(self) -> bool:
+        if "a gateway has accepted this host's tunnel" not in self.log():
+            return False
+        gateways = self.cluster.gateways
+        if any(gateway.state(self.host_id) != "healthy" for gateway in gateways):
+            return False
+        for gateway in gateways:
+            gateway.in_table()
+        return True
+
+
+class TunnelledHost:
+    """Runs in a thread of its own until `end`, which leaves in order."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        app: str,
+        host_id: str,
+        script: Script,
+        urls: Sequence[str],
+        **options: Any,
+    ) -> None:
+        """`options`: further ones of the agent."""
+        self.app, self.host_id = app, host_id
+        self.hostname = f"{app}.{BASE_DOMAIN}"
+        self.upstream = Upstream(script)
+        self.faults: list[object] = []
+        self._urls, self._options = urls, options
+        self._started = threading.Event()
+        self._over = asyncio.Event()
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
+        self._thread.start()
+        assert self._started.wait(PATIENCE)
+
+    async def _run(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._loop.set_exception_handler(lambda _, context: self.faults.append(context))
+        agent = TunnelAgent(
+            gateways=self._urls,
+            to=("127.0.0.1", self.upstream.port),
+            apps=[self.app],
+            host_id=self.host_id,
+            identity=identity_of(self.host_id),
+            **self._options,
+        )
+        async with agent:
+            self._started.set()
+            await self._over.wait()
+
+    def end(self) -> None:
+        """Leave the gateways, and wait until all requests have ended."""
+        with contextlib.suppress(RuntimeError):  # its loop has ended already
+            self._loop.call_soon_threadsafe(self._over.set)
+        self._thread.join(2 * PATIENCE)
+        assert not self._thread.is_alive()
+        self.upstream.close()
+
+
+@contextmanager
+def tunnelled(
+    cluster: Cluster,
+    *gateways: Gateway,
+    script: Script = serve,
+    app: str = "",
+    host_id: str = "",
+    **options: Any,
+) -> Iterator[TunnelledHost]:
+    """Run a host until all these gateways have its tunnels, and to the end of the block."""
+    urls = [f"http://127.0.0.1:{gateway.port}" for gateway in gateways]
+    name = host_id or cluster.new_host_id()
+    host = TunnelledHost(cluster, app or cluster.new_app(), name, script, urls, **options)
+    try:
+        for gateway in gateways:
+            wait_until(lambda gateway=gateway: gateway.state(name) == "healthy")  # type: ignore[misc]
+            gateway.in_table()
+        yield host
+    finally:
+        host.end()
+    assert host.faults == []

@@ -1,0 +1,57 @@
+"""For how long the yes of a platform's verifier counts (contract 13.5)."""
+
+from dataclasses import replace
+
+from smartgw.admission.verified_hosts import (
+    FRESH_SECONDS,
+    KEPT_SECONDS,
+    HostClaim,
+    VerifiedHosts,
+)
+from smartgw_hosts.protocol.enrolment import Enrolment
+from tests.support.gateway import identity_of
+
+KEY = identity_of("pod-1").public_key
+CLAIM = HostClaim("pod-1", KEY, "token")
+ENROLMENT = Enrolment("pod-1", KEY, "eu-1", ("shop",))
+
+
+def confirmed() -> VerifiedHosts:
+    hosts = VerifiedHosts()
+    hosts.confirm(CLAIM, ENROLMENT, 0.0)
+    return hosts
+
+
+def test_a_yes_opens_tunnels_for_five_minutes_and_longer_while_nobody_answers() -> None:
+    """13.5: for the same key and token; an hour while the verifier is away, for the same key."""
+    hosts, other = confirmed(), replace(CLAIM, token="another")
+    assert hosts.counts(CLAIM, FRESH_SECONDS - 1)
+    assert not hosts.counts(CLAIM, FRESH_SECONDS)
+    assert not hosts.counts(other, 1.0)
+    assert hosts.counts(other, KEPT_SECONDS - 1, away=True)
+    assert not hosts.counts(CLAIM, KEPT_SECONDS, away=True)
+    stranger = replace(CLAIM, key=identity_of("pod-2").public_key)
+    assert not hosts.counts(stranger, 1.0, away=True)
+
+
+def test_it_is_asked_again_while_a_tunnel_stands() -> None:
+    """13.5: every five minutes, sooner without an answer. Only the same claim can be denied."""
+    hosts, standing = confirmed(), {"pod-1"}
+    assert hosts.due(standing, FRESH_SECONDS - 1) == []
+    assert hosts.due(standing, FRESH_SECONDS) == [CLAIM]
+    assert hosts.due(standing, FRESH_SECONDS + 1) == []
+    assert hosts.due(standing, 2 * KEPT_SECONDS) == [CLAIM]
+    assert hosts.enrolment("pod-1") == ENROLMENT
+    hosts.deny(replace(CLAIM, token="another"))
+    assert hosts.enrolment("pod-1") == ENROLMENT
+    hosts.deny(CLAIM)
+    assert hosts.enrolment("pod-1") is None
+
+
+def test_a_host_that_has_gone_is_forgotten() -> None:
+    """13.5: after the hour in which its last yes could still open a tunnel."""
+    hosts = confirmed()
+    assert hosts.due((), KEPT_SECONDS - 1) == []
+    assert len(hosts) == 1
+    assert hosts.due((), KEPT_SECONDS) == []
+    assert len(hosts) == 0

@@ -1,0 +1,134 @@
+"""What a gateway apart gets, and what it keeps of that (contract 16.8, 16.9)."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.apart.kept import KeptBundle
+from smartgw.apart.portion import Portion
+from smartgw.apart.source import BundleSource
+from smartgw.apart.taken import Addressee, TakenBundle
+from smartgw.bundles.bundle import DIFFERENCE, BundleScope, HighestSeen
+from smartgw.bundles.signed import FileFault, SnapshotRefused
+from smartgw.callers.keys import ApiKey
+from smartgw.state.desired import Desired
+from smartgw.state.records import App, Record, decode, key_of
+from smartgw.state.rule_records import PLATFORM, RulesHead
+from smartgw.tenants.records import GatewayApart, Secret, Tenant
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.tunnel.tokens import EnrolmentToken
+from tests.support.gateway import identity_of
+from tests.support.tenant_gateways import SIGNER
+
+KEY = SIGNER.public_key
+OWN: list[Record] = [
+    App("shop", tenant="acme"),
+    RulesHead("shop", b"{}"),
+    RulesHead(PLATFORM, b'{"plugins":[{"headers":{"request":{"set":{"a":"secret:all"}}}}]}'),
+    Secret(None, "all", "AAAA"),
+    Secret("acme", "own", "AAAA"),
+]
+OTHERS: list[Record] = [
+    App("bank", tenant="beta"),
+    RulesHead("bank", b"{}"),
+    ApiKey("0" * 12, "0" * 64, ("*",), tenant="beta"),
+    *(Secret("beta", "own", "AAAA"), Secret(None, "unused", "AAAA")),
+    *(Tenant("beta"), GatewayApart("edge", ("acme",), "0" * 64)),
+    Enrolment("both", KEY, "c1", ("bank", "shop", "ba*", "s*")),
+    Enrolment("theirs", KEY, "c1", ("bank",)),
+    Enrolment("far", KEY, "c2", ("shop",)),
+    EnrolmentToken("t", "0" * 64, ("*",), 2, 1.0, "", "c1", (("dials", KEY), ("theirs", KEY))),
+]
+SCOPE, EDGE = BundleScope("c1", "edge", ("acme",)), Addressee("c1", "edge", [KEY])
+
+
+def having(desired: Desired, *records: Record) -> Desired:
+    after = desired.after({key_of(record): record for record in records})[0]
+    return replace(after, revision=desired.revision + 1)
+
+
+def portion_of(desired: Desired) -> Portion:
+    portion = Portion("c1", ["acme"])
+    portion.follow(desired)
+    return portion
+
+
+def test_nothing_of_other_tenants_is_in_it() -> None:
+    """16.9: not even their apps in the enrolment of a host that serves both."""
+    values = portion_of(having(Desired(), *OWN, *OTHERS)).values
+    hosts = Enrolment("both", KEY, "c1", ("shop", "s*")), Enrolment("dials", KEY, "c1", ("*",))
+    assert {decode(key, value) for key, value in values.items()} == {*OWN, *hosts}
+
+
+MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", tenant="acme")]
+
+
+@given(st.lists(st.dictionaries(st.sampled_from([*OWN, *OTHERS, *MOVES]), st.booleans())))
+def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> None:
+    """16.5: the portion depends on the state, and not on the way to it."""
+    desired = having(Desired(), *OWN, *OTHERS)
+    followed = portion_of(desired)
+    for change in changes:
+        desired = desired.after({key_of(one): one if put else None for one, put in change.items()})[
+            0
+        ]
+        followed.follow(desired)
+        fresh = portion_of(desired)
+        assert followed.values == fresh.values
+        assert followed.checksums.version == fresh.checksums.version
+
+
+async def files_of(*changes: list[Record]) -> list[bytes]:
+    """The bundle after the first change, and the difference for each later one."""
+    source, desired, have, files = BundleSource(), Desired(), "", []
+    for records in changes:
+        desired = having(desired, *records)
+        files.append(await source.after(have, desired, SCOPE, SIGNER, True) or b"")
+        have = portion_of(desired).checksums.version
+    return files
+
+
+async def test_a_difference_fits_one_bundle_only() -> None:
+    """16.6: one that was left out shows, and so do records that contradict."""
+    rival = App("rival", "shop", tenant="acme")
+    whole, first, second = await files_of(OWN, [MOVES[2]], [rival])
+    taken = TakenBundle().then(whole, EDGE, HighestSeen())
+    with pytest.raises(SnapshotRefused, match="bad_checksum"):
+        taken.then(second, EDGE, taken.seen)
+    with pytest.raises(SnapshotRefused, match="bad_record: shop is a name of both"):
+        taken.then(first, EDGE, taken.seen).then(second, EDGE, taken.seen)
+
+
+def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
+    """16.8: a restart finds the differences too. Without them the bundle is an old one."""
+    kept, taken = KeptBundle(tmp_path, None, EDGE), TakenBundle()
+    for data in asyncio.run(files_of(OWN, [MOVES[2]], [MOVES[0]], [App("elsewhere")])):
+        taken = taken.then(data, EDGE, taken.seen)
+        kept.add(data, taken)
+        kept.make()(1.0)
+        again = KeptBundle(tmp_path, None, EDGE)
+        assert (again.read() or TakenBundle()).desired.version == taken.seen.version
+        assert again.seen == taken.seen
+    next(tmp_path.glob("desired.changes-*")).unlink()
+    assert again.read() is None
+    assert again.folder.refused is FileFault.ROLLED_BACK
+
+
+async def test_a_new_key_of_the_cluster_gets_to_the_disk(tmp_path: Path) -> None:
+    """16.9: after a rotation, the bundle on disk must not need the key before."""
+    kept, (whole, same) = KeptBundle(tmp_path, None, EDGE), await files_of(OWN, [])
+    taken, wanted = TakenBundle().then(whole, EDGE, HighestSeen()), []
+    for data in (whole, same, DIFFERENCE.seal(DIFFERENCE.unverified(same), identity_of("new"))):
+        kept.add(data, taken)
+        wanted.append(kept.full)
+    assert wanted == [False, False, True]
+
+
+def test_an_old_token_ends_after_a_day() -> None:
+    """16.9: also if the new one was never used."""
+    rotated = GatewayApart("edge", (), "old").rotated("lost", 0).rotated("new", 80_000)
+    assert [rotated.accepts("old", now) for now in (86_399, 86_400)] == [True, False]

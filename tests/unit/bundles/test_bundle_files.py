@@ -1,0 +1,52 @@
+"""`smartgw bundle check` on the case files. `tests.support.cases.bundles` gives them to real
+gateways.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.bundles.bundle import ALL_TENANTS, BundleScope
+from smartgw.cli import main
+from smartgw.state.desired import Desired
+from smartgw.state.last_desired import bundle_of
+from smartgw.state.records import App, key_of
+from smartgw.state.rule_records import RulesHead
+from tests.support.paths import DATA_DIR
+from tests.support.tenant_gateways import SIGNER
+
+FOLDER = DATA_DIR / "bundles"
+TOLD = json.loads((FOLDER / "bundles.json").read_text())
+
+
+@pytest.mark.parametrize("case", TOLD["bundles"], ids=lambda case: case["file"])
+def test_the_first_fault_is_the_reason(
+    case: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """16.6: the checks and their order."""
+    names = ("key", "cluster", "gateway", "seen", "seen_version")
+    options = [f"--{n.replace('_', '-')}={v}" for n, v in (TOLD | case).items() if n in names]
+    code = main(["bundle", "check", str(FOLDER / case["file"]), "--json", *options])
+    assert json.loads(capsys.readouterr().out)["reason"] == case["reason"]
+    assert code == (case["verdict"] == "nack")
+
+
+def test_a_missing_plugin_and_a_length_too_large(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """16.6: the last check and the first."""
+    records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
+    desired = Desired().after({key_of(record): record for record in records})[0]
+    data, file = bundle_of(desired, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"
+    check = ["bundle", "check", str(file), "--plugins", str(tmp_path)]
+    file.write_bytes(data)
+    assert (
+        main(check),
+        "refused, missing_plugin" in " ".join(capsys.readouterr().out.split()),
+    ) == (1, True)
+    (tmp_path / "a.py").touch()
+    assert main(check) == 0
+    file.write_bytes(data.replace(b" %b " % data.split()[3], b" 536870913 ", 1))
+    assert (main(check), "oversize" in capsys.readouterr().out) == (1, True)

@@ -1,0 +1,44 @@
+"""Proves the lookup core on answers on which authoritative servers agree."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.cases.dns import Core, Packets, ferret_cases, main, run
+from tests.support.paths import DATA_DIR
+
+DATA = DATA_DIR / "dns"
+
+
+def test_every_case_of_the_ferret_dataset() -> None:
+    """8.3: Encoded answers are those of the best authoritative servers, in all sections."""
+    assert run(ferret_cases(DATA / "ferret.jsonl"), Packets(Core())) == (2_000, 0)
+
+
+def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str]) -> None:
+    """8.3: Wildcards, empty non-terminals, chains, loops, referrals, case and escapes."""
+    arguments = ["queries.tsv", "--zone", "smart-app.test.zone", "--udp"]
+    assert main([a if a.startswith("-") else str(DATA / a) for a in arguments]) == 0
+    assert capsys.readouterr().out == "21 passed, 0 failed\n"
+
+
+def test_questions_of_which_not_all_is_known(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """12.5: `*` is any answer, and one of several response codes is enough."""
+    zone, queries = tmp_path / "z.zone", tmp_path / "queries.tsv"
+    zone.write_text("z.\t60\tIN\tSOA\tns.z. root.z. 1 2 3 4 5\nz.\t60\tIN\tNS\tns.z.\n")
+    rows = [
+        ("z.", "ANY", "NOERROR", "*", "any rrset"),
+        ("z.", "SOA", "NOERROR|REFUSED", "*"),
+        ("no.z.", "A", "NOERROR|NXDOMAIN", ""),
+        ("z.", "NS", "NOERROR", "NS:ns.z."),
+        ("z.", "A", "NXDOMAIN", "*", "wrong on purpose"),
+        ("z.", "NS", "NOERROR", "", "wrong on purpose"),
+    ]
+    queries.write_text("".join("\t".join(row) + "\n" for row in rows))
+    assert main([str(queries), "--zone", str(zone)]) == 1
+    told = capsys.readouterr().out.splitlines()
+    assert told[0] == "z. A: rcode NOERROR, not NXDOMAIN"
+    assert told[1].startswith("z. NS: answer lacks []")
+    assert told[2:] == ["4 passed, 2 failed"]

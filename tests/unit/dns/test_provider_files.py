@@ -1,0 +1,189 @@
+"""Proves smartgw_dns/zones/provider_files.py on zone files as the large DNS providers write them.
+
+tests/data/dns/providers has a file for each kind of export, with what is peculiar to it, and beside
+it the zone that it stands for. What is refused is mended as the refusal says, and then read.
+"""
+
+import contextlib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw_dns.zones import master, provider_files
+from smartgw_dns.zones.edits import difference
+from smartgw_dns.zones.lint import Advice, lint
+from smartgw_dns.zones.master import MasterRefused
+from smartgw_dns.zones.zone import Zone
+from tests.support.dns.zones import wire, zones
+from tests.support.paths import DATA_DIR
+
+FOLDER = DATA_DIR / "dns/providers"
+ORIGIN = wire("example.org.")
+HEAD = "$ORIGIN example.org.\n@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\n"
+PRESENT = master.read(HEAD)
+ADDRESSES = (
+    "A and AAAA records with the addresses that `dig {0}.example.org A {0}.example.org AAAA`"
+)
+MENDED = {
+    "azure-alias": [(16, ADDRESSES.format("shop"), "shop 60 IN A 192.0.2.10")],
+    "cloudflare-2017": [(15, "write the name of yours", "example.org. 300 IN NS ns1.example.net.")],
+    "cloudflare-flattened": [(13, "`dig example.org A", "example.org. 300 IN A 192.0.2.10")],
+    "godaddy-parked": [(16, "`dig example.org A`", "@ 600 IN A 192.0.2.10")],
+    "openprovider": [
+        (7, 'write "v=DMARC1; p=none"', '_dmarc 10800 IN TXT "v=DMARC1; p=none"'),
+        (8, 'write "two words"', 'note 10800 IN TXT "two words"'),
+        (9, "write mail.example.com.", "@ 3600 IN MX 20 mail.example.com."),
+    ],
+    "redirect": [(8, "delete this line", "")],
+    "route53-cli53": [(7, ADDRESSES.format("api"), "api 60 IN A 192.0.2.10")],
+    "vercel": [(20, "`dig example.org A", "@ IN A 192.0.2.10")],
+}
+"""What is refused: the line, what is told, and the line that was written for it."""
+
+
+def read(text: str) -> Zone:
+    """Read a file of the zone `example.org.`."""
+    return provider_files.read(text, ORIGIN)
+
+
+def refused(text: str) -> MasterRefused:
+    """Return why a file is refused."""
+    with pytest.raises(MasterRefused) as caught:
+        read(text)
+    return caught.value
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
+def test_the_files_of_large_providers(name: str) -> None:
+    """8.6: each is read as it is meant, or refused with a remedy that works."""
+    lines = (FOLDER / f"{name}.txt").read_text().split("\n")
+    for line, told, written in MENDED.get(name, ()):
+        error = refused("\n".join(lines))
+        assert error.line == line
+        assert told in str(error)
+        lines[line - 1] = written
+    zone = provider_files.read("\n".join(lines), ORIGIN, PRESENT if "records" in name else None)
+    assert "".join(master.write(zone)).splitlines() == (
+        (FOLDER / f"{name}.zone").read_text().splitlines()
+    )
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
+def test_a_file_says_which_zone_it_is_of(name: str) -> None:
+    """12.4: by its SOA, wherever that stands and however its owner is written."""
+    apex = provider_files.apex_of((FOLDER / f"{name}.txt").read_text())
+    silent = name in ("cloudflare-records", "microsoft-dns", "ovh")
+    assert (apex or "").lower() == ("" if silent else "example.org.")
+
+
+@pytest.mark.parametrize(
+    ("text", "apex"),
+    [
+        (".\t86400\tIN\tSOA\ta. b. 1 2 3 4 5\n.\t5\tIN\tNS\ta.\n", "."),
+        ("$ORIGIN .\n@ SOA a. b. 1 2 3 4 5\n", "."),
+        ("sub SOA a. b. 1 2 3 4 5\n", None),
+        ("$ORIGIN com.\nwww.example SOA a. b. 1 2 3 4 5\n", "www.example.com."),
+        ("$ORIGIN example.com\n@ SOA a. b. 1 2 3 4 5\n", "example.com."),
+        ('x TXT "an SOA record"\n', None),
+        ("; example.com. SOA a. b. 1 2 3 4 5\n", None),
+    ],
+)
+def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
+    """12.4: a file of the root is one, and no other file is."""
+    assert provider_files.apex_of(text) == apex
+
+
+@pytest.mark.parametrize(
+    ("record", "written"),
+    [
+        # Names that end as the zone does, though without a dot.
+        ("www.example.org A 192.0.2.1", "www 60 IN A 192.0.2.1"),
+        ("a CNAME example.org", "a 60 IN CNAME example.org."),
+        ("a MX 1 Mail.Example.Org", "a 60 IN MX 1 Mail.Example.Org."),
+        ("a CNAME myexample.org.b", "a 60 IN CNAME myexample.org.b.example.org."),
+        # Names within the zone.
+        ("a CNAME b.c", "a 60 IN CNAME b.c.example.org."),
+        ("a CNAME eu\neu A 192.0.2.1", "a 60 IN CNAME eu.example.org."),
+        ("a CNAME b.eu\nb.eu A 192.0.2.1", "a 60 IN CNAME b.eu.example.org."),
+        ("a CNAME b.eu\n*.eu A 192.0.2.1", "a 60 IN CNAME b.eu.example.org."),
+        ("a CNAME b.eu\neu NS ns.example.net.", "a 60 IN CNAME b.eu.example.org."),
+        ("a TXT one.com", 'a 60 IN TXT "one.com"'),
+        # Texts.
+        ("a TXT v=spf1 mx  -all", 'a 60 IN TXT "v=spf1 mx -all"'),
+        ('a TXT "one" two', 'a 60 IN TXT "one" "two"'),
+        ("a TXT token ; a comment", 'a 60 IN TXT "token"'),
+        ("a TXT key=value ; a comment", 'a 60 IN TXT "key=value"'),
+        (r"a TXT v=DMARC1\;\ p=none", 'a 60 IN TXT "v=DMARC1; p=none"'),
+        (f"a TXT {'x' * 255} y", f'a 60 IN TXT "{"x" * 255}" "y"'),
+        (f'a TXT "{"x" * 300}"', f'a 60 IN TXT "{"x" * 255}" "{"x" * 45}"'),
+        (r"a TXT \# 2 0161", 'a 60 IN TXT "a"'),
+    ],
+)
+def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
+    """8.6: names with and without a last dot, and texts with and without quotes."""
+    assert written in "".join(master.write(read(f"{HEAD}$TTL 60\n{record}\n"))).splitlines()
+
+
+@pytest.mark.parametrize(
+    ("records", "line", "told"),
+    [
+        ("a CNAME b.example.net", 5, "b.example.net.example.org., which is not there: write"),
+        ("* A 192.0.2.1\na CNAME b.example.net", 6, "write b.example.net. or"),
+        ("a CNAME x.com\n\nb MX 1 y.eu\nc CNAME x.com", 5, "; look at line 7, 8 too"),
+        ("a ALIAS x.example.net.", 5, "ALIAS is of one provider only"),
+        ("a URL https://example.net/", 5, "URL is a service of one provider"),
+        ("a TXT k=rsa; p=abc", 5, 'write "k=rsa; p=abc"'),
+        ("a TXT one two", 5, 'write "one two"'),
+        (f"a TXT {'x ' * 9_000}", 5, "x ..."),
+        ("a NONSENSE x", 5, "there is no record type 'NONSENSE'"),
+        ("a AAAA here", 5, "`dig a.example.org AAAA`"),
+    ],
+)
+def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str) -> None:
+    """8.6: with its line, and what to write."""
+    error = refused(f"{HEAD}$TTL 60\n{records}\n")
+    assert error.line == line
+    assert told in str(error)
+    assert len(str(error)) < 1_200
+
+
+def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
+    """8.6: an export of records alone is imported into a zone that was made."""
+    told = str(refused("a 60 A 192.0.2.1\n"))
+    assert "smartgw zones make example.org --nameserver NAME, and import the file again" in told
+    for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
+        text = "\n".join([*head, "a 60 A 192.0.2.1", ""])
+        made = provider_files.read(text, ORIGIN, PRESENT)
+        assert [change.owner for change in difference(PRESENT, made)] == [wire("a.example.org.")]
+
+
+def test_the_servers_of_a_provider_are_advised_of() -> None:
+    """8.6: a zone that says that its last provider serves it is told so, with what to do."""
+    zone = read((FOLDER / "cloudflare.txt").read_text())
+    found = next(lint(zone))
+    assert found.advice is Advice.PROVIDER
+    assert found.message.endswith("smartgw zones make example.org --nameserver NAME")
+    assert all(one.advice is not Advice.PROVIDER for one in lint(PRESENT))
+
+
+@given(zones())
+def test_an_export_of_ours_is_read_as_any_reader_does(zone: Zone) -> None:
+    """8.6: what is right by RFC 1035 and plain is no matter of providers."""
+    text = "".join(master.write(zone))
+    assert difference(zone, provider_files.read(text, zone.origin)) == ()
+
+
+def test_a_name_that_ends_as_its_zone_does_survives_an_export() -> None:
+    """8.6: Export re-imports to the same zone, also with a name that somebody once doubled."""
+    zone = read(
+        f"{HEAD}$TTL 1\na.example.org.example.org. A 192.0.2.1\nexample.org.example.org. AAAA ::\n"
+    )
+    assert difference(zone, read("".join(master.write(zone)))) == ()
+
+
+@given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#=v') | st.characters(), max_size=60))
+def test_no_text_does_more_than_be_refused(text: str) -> None:
+    """8.6: Whatever is imported is a zone or is refused."""
+    with contextlib.suppress(MasterRefused):
+        assert read(HEAD + text).records >= 2

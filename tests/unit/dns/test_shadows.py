@@ -1,0 +1,23 @@
+"""Names that hide a wildcard and lead nowhere, as operators are told them."""
+
+import pytest
+
+from smartgw_dns.zones.shadows import shadows
+from tests.support.dns.zones import wire, zone
+
+
+@pytest.mark.parametrize(
+    ("records", "hidden"),
+    [
+        ("* A 192.0.2.1\nshop TXT x\n", [("shop", ("TXT",))]),
+        # RFC 4592 2.2.2: a name below is enough.
+        ("* A 192.0.2.1\n_acme.shop TXT x\n", [("shop", ())]),
+        ("* A 192.0.2.1\nshop A 192.0.2.2\nblog CNAME shop\nshop TXT x\n", []),
+        # Without a wildcard nothing is hidden.
+        ("shop TXT x\n", []),
+    ],
+)
+def test_what_hides_a_wildcard(records: str, hidden: list[tuple[str, tuple[str, ...]]]) -> None:
+    """17.6: a TXT record beside the wildcard takes an app's hostname from it."""
+    found = shadows(zone(records), wire("z."))
+    assert [shadow for shadow in found if shadow is not None] == hidden

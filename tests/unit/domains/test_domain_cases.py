@@ -1,0 +1,110 @@
+"""Custom domains by tables: names, looks, verdicts, lives, contests (smartgw/domains)."""
+
+import pytest
+
+from smartgw.domains.names import canonical_domain
+from smartgw.domains.proofs import (
+    PROVEN,
+    AliasLook,
+    DomainProof,
+    HttpAnswer,
+    ProofFault,
+    ProofFinding,
+    ProofVerdict,
+    best,
+    judge_servers,
+    misplaced,
+    proof_file,
+)
+from smartgw.domains.public_suffixes import is_public_suffix
+from smartgw_dns.dns_answer import DnsAnswer
+from tests.support.cases import domains as domain_cases
+from tests.support.paths import REPO
+
+TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
+VALUE = f"smartgw-verify={TOKEN}".encode()
+
+
+@pytest.mark.parametrize("part", domain_cases.PARTS, ids=lambda part: part.__name__)
+def test_cases(part: domain_cases.Part) -> None:
+    """7.2 to 7.8: every case of tests/data/domains comes out as it says."""
+    outcomes = list(part(REPO / "tests/data/domains"))
+    assert outcomes
+    assert [(name, got) for name, want, got in outcomes if got != want] == []
+
+
+def test_a_name_in_its_form_keeps_it() -> None:
+    """7.3: names are kept in one form, so reading it again changes nothing."""
+    for _, want, got in domain_cases.names(REPO / "tests/data/domains"):
+        if "." in str(want):
+            again = canonical_domain(str(got), domain_cases.RESERVED, is_public_suffix)
+            assert again == got
+
+
+def test_a_server_of_another_zone_says_nothing() -> None:
+    """7.6: only name servers of the zone count; one that refuses or is lame does not answer."""
+    there = DnsAnswer(texts=(VALUE,))
+    lame = DnsAnswer(authoritative=False)
+    assert judge_servers(TOKEN, {"a": there, "b": lame, "c": DnsAnswer("REFUSED")}) is None
+    assert judge_servers(TOKEN, {"a": lame}) == ProofFinding(
+        ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER, "a"
+    )
+
+
+def test_what_was_altered_is_told_before_what_stands_elsewhere() -> None:
+    """7.7: the record at the right name needs one change less."""
+    finding = judge_servers(TOKEN, {"a": DnsAnswer(texts=(b" " + VALUE,))})
+    assert finding is not None
+    assert finding.reason is ProofFault.ALTERED
+    assert misplaced(TOKEN, finding, {"example.com": [VALUE]}) == finding
+
+
+def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
+    """7.6: servers that differ are unclear, for aliases too, and the resolver must agree."""
+    target = f"{TOKEN}.verify.{domain_cases.BASE}"
+    look = AliasLook("shop.example.com", [target], domain_cases.RESERVED)
+    differ = {"a": DnsAnswer(target=target), "b": DnsAnswer(addresses=("198.51.100.7",))}
+    found = look.take(differ)
+    assert found is not None
+    assert found.reason is ProofFault.NOT_EVERYWHERE
+    assert look.take({"a": DnsAnswer(target=target)}) == PROVEN
+    assert look.confirm(DnsAnswer()).reason is ProofFault.REMEMBERED
+    assert look.confirm(DnsAnswer("SERVFAIL", without_checks="NOERROR")).reason is (
+        ProofFault.DNSSEC_BOGUS
+    )
+
+
+@pytest.mark.parametrize(
+    "location",
+    [
+        "http://169.254.169.254/",
+        "http://127.0.0.1/",
+        "https://shop.example.com:8443/",
+        "ftp://shop.example.com/",
+        "http://user@shop.example.com/",
+        "//other.example/",
+        "http://shop.example.com\\@other.example/",
+        "http://[::1/",
+        "http://shop.example.com:99999/",
+    ],
+)
+def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
+    """7.2: 3 redirects on that host, to ports 80 and 443 only."""
+    look = proof_file("shop.example.com", TOKEN, "shop")
+    found = look.take(HttpAnswer(302, location))
+    assert found is not None
+    assert found.reason is ProofFault.HTTP_ANSWER
+
+
+def test_the_proof_that_was_there_decides() -> None:
+    """7.4: a web server that is down says nothing of a TXT record that is gone."""
+    gone = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+    down = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.HTTP_UNREACHABLE)
+    findings = {DomainProof.TXT: gone, DomainProof.FILE: down}
+    assert best(findings, DomainProof.TXT) == (DomainProof.TXT, gone)
+    assert best(findings, DomainProof.FILE) == (DomainProof.FILE, down)
+    assert best(findings, None) == (DomainProof.TXT, gone)
+    assert best({DomainProof.TXT: gone, DomainProof.CNAME: PROVEN}, DomainProof.TXT) == (
+        DomainProof.CNAME,
+        PROVEN,
+    )

@@ -1,0 +1,321 @@
+"""What looks make of claims: when something is written, and what several clusters decide."""
+
+import asyncio
+import time
+from dataclasses import dataclass, field, replace
+
+import pytest
+
+from smartgw.domain_checks.prober import Claim, Seen
+from smartgw.domain_checks.watcher import AT_ONCE, DomainWatcher
+from smartgw.domains.life import DAY, HOUR, ClaimState
+from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.problems.judge import judge
+from smartgw.state.domain_records import DomainClaim, DomainProber, domain_key
+from smartgw.state.records import app_key, key_of, register
+from tests.support.domains.stores import FollowedStore
+from tests.support.reported_errors import GATEWAY
+from tests.support.servers import PATIENCE
+
+TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
+DOMAIN = "shop.example.com"
+GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+SILENT = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
+
+
+@dataclass
+class Dns:
+    """What one cluster sees of the proofs, by app; those of `slow` it waits for without end."""
+
+    findings: dict[str, ProofFinding] = field(default_factory=dict)
+    slow: str = ""
+    looks: int = 0
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self.answered.set()
+
+    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
+        self.looks += 1
+        if claim.app_id == self.slow:
+            await asyncio.Event().wait()
+        finding = self.findings.get(claim.app_id, GONE)
+        await self.answered.wait()
+        return Seen(DomainProof.TXT, finding, "example.com")
+
+
+class World:
+    """A state, clusters that look by their own DNS, and a clock that is set by hand."""
+
+    def __init__(self, *clusters: str, quorum: int = 1) -> None:
+        self.now = 1_000_000.0
+        self.store = FollowedStore()
+        self.dns = {name: Dns() for name in clusters}
+        self.watchers = {
+            name: DomainWatcher(
+                self.store,
+                dns,  # type: ignore[arg-type]
+                name,
+                "gw-1",
+                lambda: quorum,
+                lambda: self.now,
+            )
+            for name, dns in self.dns.items()
+        }
+        self.store.watchers = list(self.watchers.values())
+
+    async def claim(self, app_id: str = "shop") -> None:
+        """An app asks for the domain."""
+        await self.store.write(register(app_id=app_id))
+        state = ClaimState.PENDING
+        await self.store.write(DomainClaim(DOMAIN, app_id, TOKEN, state, True, self.now, self.now))
+
+    def at(self, app_id: str = "shop") -> DomainClaim:
+        """The claim of an app."""
+        claim = self.store.desired.claim(DOMAIN, app_id)
+        assert claim is not None
+        return claim
+
+    async def look(self, *clusters: str, app_id: str = "shop") -> ClaimState:
+        """Have clusters look; returns the state after it."""
+        for name in clusters or tuple(self.watchers):
+            await self.watchers[name].look(self.at(app_id))
+        return self.at(app_id).state
+
+    async def stop(self) -> None:
+        for watcher in self.watchers.values():
+            await watcher.stop()
+
+
+async def test_a_look_that_finds_nothing_new_is_not_written() -> None:
+    """7.6: a hundred days of an active domain cost no write."""
+    world = World("eu")
+    world.dns["eu"].findings["shop"] = PROVEN
+    await world.claim()
+    assert await world.look() is ClaimState.ACTIVE
+    writes = world.store.writes
+    for _ in range(100):
+        world.now += DAY
+        await world.look()
+    assert world.store.writes == writes
+    await world.stop()
+
+
+async def test_a_record_at_the_wrong_name_is_told() -> None:
+    """17.6: the cause, and which record is right; who has just begun has no problem yet."""
+    world = World("east")
+    await world.claim()
+    watcher = world.watchers["east"]
+    await world.look()
+    assert list(watcher.faults("smart-app.test")) == []
+    finding = ProofFinding(ProofVerdict.GONE, ProofFault.WRONG_NAME, DOMAIN)
+    world.dns["east"].findings["shop"] = finding
+    await world.look()
+    (problem,) = judge(watcher.faults("smart-app.test"), GATEWAY)
+    assert problem.message.endswith(f"missing: the record stands at {DOMAIN}, the wrong name.")
+    assert problem.next.startswith("Delete it there, and set TXT ")
+
+
+async def test_one_cluster_alone_proves_nothing_and_loses_nothing() -> None:
+    """7.6: a network that lies to one cluster of two decides nothing."""
+    world = World("eu", "us", quorum=2)
+    await world.claim()
+    world.dns["eu"].findings["shop"] = PROVEN
+    assert await world.look() is ClaimState.PENDING
+    world.dns["us"].findings["shop"] = PROVEN
+    assert await world.look("us") is ClaimState.ACTIVE
+    world.dns["eu"].findings["shop"] = GONE
+    for _ in range(30):
+        world.now += DAY
+        assert await world.look() is ClaimState.ACTIVE
+    world.dns["us"].findings["shop"] = GONE
+    assert await world.look() is ClaimState.FAILING
+    await world.stop()
+
+
+async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
+    """7.8: a proven claim has to wait for the holder's record to go, and no look longer."""
+    world = World("eu")
+    world.dns["eu"].findings = {"shop": PROVEN, "blog": PROVEN}
+    await world.claim("shop")
+    assert await world.look() is ClaimState.ACTIVE
+    await world.claim("blog")
+    assert await world.look(app_id="blog") is ClaimState.PROVEN
+    world.dns["eu"].findings["shop"] = GONE
+    assert await world.look(app_id="blog") is ClaimState.ACTIVE
+    assert (world.at("shop").state, world.at("shop").taken) == (ClaimState.RELEASED, True)
+    await world.stop()
+
+
+async def test_a_slow_look_undoes_nothing_that_was_seen_since() -> None:
+    """7.4: what another gateway of the cluster saw later counts, whoever is done first."""
+    world = World("eu")
+    dns, watcher = world.dns["eu"], world.watchers["eu"]
+    await world.claim()
+    dns.answered.clear()
+    slow = asyncio.create_task(watcher.look(world.at()))
+    await asyncio.sleep(0)
+    assert dns.looks == 1
+    world.now += 1
+    other = Dns({"shop": PROVEN})
+    second = DomainWatcher(
+        *(world.store, other, "eu", "gw-2", lambda: 1, lambda: world.now)  # type: ignore[arg-type]
+    )
+    await second.look(world.at())
+    assert world.at().state is ClaimState.ACTIVE
+    dns.answered.set()
+    await slow
+    assert world.at().state is ClaimState.ACTIVE
+    await second.stop()
+    await world.stop()
+
+
+async def test_many_race_for_one_domain() -> None:
+    """7.8: of several at the same time one has it."""
+    world = World("eu", "us")
+    apps = [f"app-{n}" for n in range(10)]
+    for dns in world.dns.values():
+        dns.findings = dict.fromkeys(apps, PROVEN)
+    for app_id in apps:
+        await world.claim(app_id)
+    await asyncio.gather(*(world.look(app_id=app_id) for app_id in apps))
+    assert [world.at(app_id).served for app_id in apps].count(True) == 1
+    await world.stop()
+
+
+async def test_the_claims_of_a_deleted_app_end() -> None:
+    """7.4: with the app goes its token, also where the app was deleted past the API."""
+    world = World("eu")
+    world.dns["eu"].findings["shop"] = PROVEN
+    await world.claim()
+    assert await world.look() is ClaimState.ACTIVE
+    await world.store.delete(app_key("shop"))
+    assert await world.look() is ClaimState.RELEASED
+    assert world.at().token == ""
+    world.now += 31 * DAY
+    await world.watchers["eu"].look(world.at())
+    assert world.store.desired.claim(DOMAIN, "shop") is None
+    await world.stop()
+
+
+async def test_a_claim_that_is_never_proven_says_so_to_the_end() -> None:
+    """7.4: it expires after 7 days, and for 30 more it tells what was missing."""
+    world = World("eu")
+    await world.claim()
+    assert await world.look() is ClaimState.PENDING
+    world.now += 7 * DAY
+    assert await world.look() is ClaimState.EXPIRED
+    world.now += 29 * DAY
+    assert await world.look() is ClaimState.EXPIRED
+    assert dict(world.at().looks)["eu"].finding == GONE
+    await world.stop()
+
+
+@pytest.mark.parametrize(("finding", "wait"), [(PROVEN, DAY), (SILENT, HOUR), (GONE, HOUR)])
+async def test_the_next_look_comes_by_itself(finding: ProofFinding, wait: float) -> None:
+    """7.4: daily, and hourly while something is unclear or missing."""
+    world = World("eu")
+    dns, watcher = world.dns["eu"], world.watchers["eu"]
+    dns.findings["shop"] = PROVEN
+    await world.claim()
+    await world.look()
+    dns.findings["shop"] = finding
+    due = await watcher.look(world.at())
+    assert due == world.now + wait
+    looks = dns.looks
+    world.now = due + 10
+    watcher.hurry(domain_key(DOMAIN, "shop"))
+    async with asyncio.timeout(30):
+        while dns.looks == looks:  # noqa: ASYNC110 - what is awaited has no event
+            await asyncio.sleep(0.01)
+    await world.stop()
+
+
+async def test_the_gateways_of_a_cluster_share_out_the_daily_looks() -> None:
+    """7.6: each active domain is looked at by one gateway, and each gateway has its share."""
+    store, now = FollowedStore(), time.time()
+    await store.write(register(app_id="shop"))
+    every = [Dns({"shop": PROVEN}) for _ in range(3)]
+    watchers = [
+        DomainWatcher(store, dns, "eu", f"gw-{n}", lambda: 1)  # type: ignore[arg-type]
+        for n, dns in enumerate(every)
+    ]
+    store.watchers = watchers
+    for n in range(3):
+        await store.write(DomainProber("eu", f"gw-{n}", now))
+    # One that has ended, and one of another cluster, have no share.
+    await store.write(DomainProber("eu", "gw-9", now - DAY))
+    await store.write(DomainProber("us", "gw-8", now))
+    keys = []
+    for n in range(60):
+        # Due in a moment, a day after it became active; what was due before it is taken in is not
+        # made up for.
+        since = time.time() - DAY + 2.0
+        claim = DomainClaim(f"{n}.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, since, now)
+        await store.write(claim)
+        keys.append(key_of(claim))
+
+    def waiting() -> bool:
+        soon = time.time() + HOUR
+        return any((one.next_look(key) or 0) < soon for one in watchers for key in keys)
+
+    async with asyncio.timeout(60):
+        while waiting():  # noqa: ASYNC110 - what is awaited has no event
+            await asyncio.sleep(0.05)
+    looks = [dns.looks for dns in every]
+    assert sum(looks) == 60
+    assert min(looks) > 5
+    for watcher in watchers:
+        await watcher.stop()
+
+
+async def test_slow_name_servers_hold_up_their_own_app_alone() -> None:
+    """7.6: whoever has many domains that nobody answers for takes no look from others."""
+    world = World("eu")
+    dns = world.dns["eu"]
+    dns.slow, dns.findings["blog"] = "shop", PROVEN
+    await world.claim()
+    for n in range(2 * AT_ONCE):
+        await world.store.write(replace(world.at(), domain=f"{n}.example.com"))
+    async with asyncio.timeout(PATIENCE):
+        while dns.looks < AT_ONCE // 2:
+            world.now += 1
+            await asyncio.sleep(0.01)
+        await world.claim("blog")
+        while not world.at("blog").served:
+            world.now += 1
+            await asyncio.sleep(0.01)
+    await world.stop()
+
+
+async def test_a_look_that_is_wanted_meanwhile_follows() -> None:
+    """7.8: whoever waits for a domain hears that it is free also while a look is under way."""
+    world = World("eu")
+    dns, watcher = world.dns["eu"], world.watchers["eu"]
+    dns.findings["shop"] = PROVEN
+    dns.answered.clear()
+    await world.claim()
+    key = domain_key(DOMAIN, "shop")
+    async with asyncio.timeout(PATIENCE):
+        for looks in (1, 2):
+            while dns.looks < looks:
+                world.now += 1
+                await asyncio.sleep(0.01)
+            if looks == 1:
+                watcher.hurry(key)
+                await asyncio.sleep(0.01)
+                dns.answered.set()
+    await world.stop()
+
+
+async def test_a_claim_as_another_gateway_wrote_it_is_followed() -> None:
+    """7.5: a gateway that starts knows when to look at what is there already."""
+    world = World("eu")
+    await world.claim()
+    key = domain_key(DOMAIN, "shop")
+    active = replace(world.at(), state=ClaimState.ACTIVE, since=world.now - 10.5 * DAY)
+    await world.store.write(active)
+    due = world.watchers["eu"].next_look(key)
+    assert due is not None
+    assert 0 <= due - (world.now + DAY / 2) <= 2
+    await world.stop()

@@ -1,0 +1,56 @@
+"""What makes a gateway ready, by table."""
+
+from typing import Any
+
+import pytest
+
+from smartgw.problems.catalogue import described
+from smartgw.problems.problem import PartFault, ProblemId
+from smartgw.readiness import FILL_SECONDS, FirstFill, Phase, judge
+from tests.support.reported_errors import GATEWAY
+
+GOOD: dict[str, Any] = {
+    "phase": Phase.SERVING,
+    "ending": False,
+    "known": True,
+    "connected": True,
+    "serving": True,
+    "without_table": (),
+    "undecided": (),
+    "problems": (),
+}
+OVERLOADED = described(PartFault(ProblemId.GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
+
+
+@pytest.mark.parametrize(
+    ("facts", "missing", "degraded"),
+    [
+        ({}, [], []),
+        ({"phase": Phase.UNREADY}, ["drain: draining by an operator; smartgw drain --undo"], []),
+        ({"phase": Phase.DRAINED}, ["drain: drained by an operator; smartgw drain --undo"], []),
+        ({"phase": Phase.LEAVING, "ending": True}, ["drain: draining for the gateway"], []),
+        ({"connected": False}, [], []),
+        ({"connected": False, "known": False}, ["table", "bus: not connected"], []),
+        ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),
+        ({"undecided": ["state: x"]}, ["state: x"], []),
+        ({"serving": False}, ["workers: none serves"], []),
+        ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 has too much work"]),
+    ],
+)
+def test_what_is_missing_and_what_is_degraded(
+    facts: dict[str, Any], missing: list[str], degraded: list[str]
+) -> None:
+    """11.3: `/readyz` says what is missing and what is degraded; only the first makes unready."""
+    found = judge(**{**GOOD, **facts})
+    assert found.ready == (not missing)
+    for lines, begins in ((found.missing, missing), (found.degraded, degraded)):
+        assert len(lines) == len(begins)
+        assert all(line.startswith(begin) for line, begin in zip(lines, begins, strict=True))
+
+
+@pytest.mark.parametrize(("filling", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
+def test_waits_once_for_a_table_that_fills(filling: bool, seconds: float) -> None:
+    """11.2: until it has caught up, but not for ever. Later changes make no gateway unready."""
+    first = FirstFill()
+    assert first.missing(True, 0.0) == ("table: the apps of the hosts are taken in",)
+    assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

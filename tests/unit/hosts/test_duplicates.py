@@ -1,0 +1,25 @@
+"""Hosts with two processes (contract 17.7)."""
+
+from smartgw_hosts.protocol.messages import MessageKind
+from smartgw_hosts.registry.duplicates import LASTING, MOST, TERM, Duplicates
+from tests.support.hosts.bus_messages import Speaker
+
+
+def test_two_processes_with_one_id() -> None:
+    """17.7: they are told while both speak. The last words before a restart are no second one."""
+    duplicates, speaker = Duplicates(), Speaker()
+    duplicates.note(speaker.message(), 0.0)
+    assert list(duplicates.lasting(1.0)) == []
+    duplicates.note(speaker.message(), LASTING)
+    duplicates.note(speaker.message(MessageKind.LEAVE), LASTING + 1)
+    assert list(duplicates.lasting(LASTING)) == [("h1", speaker.address)]
+    assert list(duplicates.lasting(LASTING + TERM)) == []
+
+
+def test_they_are_few() -> None:
+    """House rule: whatever is said, memory is bounded; the newest are kept."""
+    duplicates = Duplicates()
+    for now in (0.0, LASTING):
+        for number in range(MOST + 1):
+            duplicates.note(Speaker(f"h{number}").message(), now)
+    assert len(duplicates._hosts) == MOST

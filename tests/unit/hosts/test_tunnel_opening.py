@@ -1,0 +1,112 @@
+"""Openings of tunnels, enrolment tokens and join strings (contract 13.2 to 13.5, 13.9, 13.12)."""
+
+import pytest
+
+from smartgw.admission.strangers import StrangerLimit
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.messages import (
+    BusMessageRefused,
+    Description,
+    Message,
+    MessageFault,
+    MessageKind,
+    decode,
+)
+from smartgw_hosts.tunnel.opening import (
+    NONCE_BYTES,
+    Greeting,
+    encode_opening,
+    read_greeting,
+    read_opening,
+)
+from smartgw_hosts.tunnel.tokens import JoinString, read_join
+from smartgw_hosts.tunnel.windows import (
+    FIRST_WINDOW,
+    GROWN,
+    LAST_WINDOW,
+    GrowingWindow,
+    Windows,
+)
+from tests.support.cases import tunnels as tunnel_cases
+from tests.support.cases.domains import Part
+from tests.support.paths import DATA_DIR
+
+CASES = DATA_DIR / "tunnels"
+IDENTITY = Identity.from_seed(bytes(32))
+GREETING = Greeting("eu-1", "0123456789abcdef", "A" * 43)
+URL = "https://gw.example:8443"
+
+
+@pytest.mark.parametrize("part", tunnel_cases.PARTS, ids=lambda part: part.__name__)
+def test_cases(part: Part) -> None:
+    """13.3 to 13.21: answers to openings, retries, limits of callers, and models."""
+    found = [*part(CASES)]
+    assert found
+    assert [(case, want, got) for case, want, got in found if want != got] == []
+
+
+def opening() -> bytes:
+    described = Description(URL, ("shop",), IDENTITY.public_key, 100, "", "")
+    message = Message(MessageKind.ANNOUNCE, "gpu-7", 1, 1, 0, described)
+    return encode_opening(message, GREETING, IDENTITY, "join-1.secret")
+
+
+def test_an_opening_is_read_as_it_was_written() -> None:
+    """13.2: the members of an announcement, the nonce, and what the host allows."""
+    assert read_greeting(GREETING.encode()) == GREETING
+    assert len(GREETING.nonce) * 3 // 4 == NONCE_BYTES
+    data = opening()
+    found = read_opening(data, len(data))
+    assert (found.nonce, found.cluster, found.token) == (GREETING.nonce, "eu-1", "join-1.secret")
+    assert found.resets == 0
+    assert found.is_signed_by(IDENTITY.public_key)
+
+
+def test_an_opening_is_no_message_of_the_bus() -> None:
+    """13.2: on the bus it is `bad_subject`, and as an announcement it is not signed."""
+    with pytest.raises(BusMessageRefused) as refused:
+        decode("smartgw.eu-1.host.gpu-7.tunnel", opening(), cluster="eu-1")
+    assert refused.value.reason is MessageFault.BAD_SUBJECT
+    announced = decode("smartgw.eu-1.host.gpu-7.announce", opening(), cluster="eu-1")
+    with pytest.raises(BusMessageRefused, match="bad_signature"):
+        announced.check(IDENTITY.public_key)
+
+
+def test_a_join_string_holds_all_that_a_host_needs() -> None:
+    """13.5: one string with address, pin and secret; an error shows nothing of it."""
+    joining = JoinString(URL, IDENTITY.public_key, "join-1.secret", ("shop",), "edge-")
+    assert read_join(joining.encode()) == joining
+    with pytest.raises(ValueError, match="no join string") as refused:
+        read_join(joining.encode()[:-4])
+    assert refused.value.__cause__ is None
+
+
+def test_strangers_have_sixty_openings_a_minute() -> None:
+    """13.12: 60 openings in any 60 s, however many good ones come between; 0 turns a limit off."""
+    limit, endless = StrangerLimit(), StrangerLimit(0, 0)
+    for number in range(60):
+        assert not limit.wait("a", number / 10, known=False)
+        limit.judged("a", number / 10, good=False)
+        limit.judged("a", number / 10, good=True)
+    assert limit.wait("a", 10.0, known=False) == pytest.approx(50)
+    assert not limit.wait("a", 60.0, known=False)
+    for number in range(100):
+        assert not endless.wait("a", number / 10, known=False)
+        endless.judged("a", number / 10, good=False)
+
+
+def test_a_window_grows_while_its_reader_keeps_up() -> None:
+    """13.10: from 64 KiB to 4 MiB, all of a process by 64 MiB, and back at the end."""
+    windows = Windows()
+    window = GrowingWindow(windows)
+    assert not window.passed(FIRST_WINDOW, paused=True)
+    sizes = [window.size for _ in range(200) if window.passed(FIRST_WINDOW, paused=False)]
+    assert sizes == [4 * FIRST_WINDOW, 16 * FIRST_WINDOW, LAST_WINDOW]
+    others = [GrowingWindow(windows) for _ in range(20)]
+    for other in others:
+        for _ in range(200):
+            other.passed(FIRST_WINDOW, paused=False)
+    assert 0 <= windows.left < LAST_WINDOW
+    for one in (window, *others):
+        one.close()
+    assert windows.left == GROWN

@@ -1,0 +1,162 @@
+"""Reports of gateways to each other."""
+
+from dataclasses import replace
+
+import pytest
+
+from smartgw.api.observed import problem_json
+from smartgw.cli.status import present_problems
+from smartgw.problems.catalogue import described
+from smartgw.problems.history import Course
+from smartgw.problems.judge import judge
+from smartgw.problems.problem import Severity
+from smartgw.problems.report import (
+    MAX_BYTES,
+    SILENT,
+    GatewayReport,
+    ReportBook,
+    ReportedProblem,
+    decode,
+    gateway_subject,
+    merged,
+    subject_of,
+)
+from smartgw_hosts.protocol.identity import Identity
+from tests.support.problems.report import EAST, SUBJECT
+from tests.support.problems.samples import BUS, DOWN, SLOW, STATE
+from tests.support.reported_errors import GATEWAY
+
+
+def report(
+    *problems: ReportedProblem, gateway: str = "gw-1", leaving: bool = False
+) -> GatewayReport:
+    """What a gateway of east says."""
+    return GatewayReport(
+        gateway=gateway,
+        cluster="east",
+        version="1",
+        revision=7,
+        mode="live",
+        leaving=leaving,
+        problems=problems,
+    )
+
+
+def reported(since: float, ended: float | None = None) -> ReportedProblem:
+    """The bus is down."""
+    return ReportedProblem.of(Course(judge([BUS], GATEWAY)[0], since, 1, ended))
+
+
+@pytest.mark.parametrize("identity", [EAST, None])
+def test_a_report_arrives(identity: Identity | None) -> None:
+    """17.5: whole, and signed where the cluster has a key."""
+    sent = report(reported(1.0))
+    keys = () if identity is None else (identity.public_key,)
+    assert decode(sent.encode(identity), SUBJECT, keys) == sent
+
+
+def test_a_report_that_is_none() -> None:
+    """17.5: of another cluster or gateway, altered, unsigned or no JSON, it is ignored."""
+    keys, good = (EAST.public_key,), report().encode(EAST)
+    assert decode(good, subject_of("east", "gw-2"), keys) is None
+    assert decode(good + b" ", SUBJECT, keys) is None
+    assert decode(report().encode(None), SUBJECT, keys) is None
+    for payload in (b"", bytes(64), bytes(64) + b"[]", bytes(64) + b"{"):
+        assert decode(payload, SUBJECT, ()) is None
+    # No calendar has these, and all problems of all gateways would be gone with them.
+    told = report(reported(1.0)).encode(None)
+    assert decode(told + b" " * MAX_BYTES, SUBJECT, ()) is None
+    for since in (b"1e99", b"-1e99", b"Infinity", b"NaN"):
+        assert decode(told.replace(b'"since":1.0', b'"since":' + since), SUBJECT, ()) is None
+
+
+def test_a_report_fits_into_a_message() -> None:
+    """17.5: thousands of problems with long texts are cut, not lost."""
+    long = replace(judge([BUS], GATEWAY)[0], message="x" * 5000)
+    sent = report(*(ReportedProblem.of(Course(long, 1.0)) for _ in range(200)))
+    payload = sent.encode(None)
+    found = decode(payload, SUBJECT, ())
+    assert found is not None
+    assert len(found.problems) > 20
+    assert len(payload) <= MAX_BYTES + 64
+
+
+def test_a_gateway_that_does_not_follow_the_state() -> None:
+    """17.7: it has an older revision ten seconds after a change. One that is late only is fine."""
+    book, late = ReportBook(), report()
+    book.take(late, 0.0, 7)
+    book.take(late, 10.0, 9)
+    assert list(book.outdated(10.0)) == []
+    for now in (12.0, 20.0):
+        book.take(late, now, 9)
+    (fault,) = book.outdated(20.0)
+    assert described(fault, GATEWAY).message.endswith("has an old state: revision 7, not 9.")
+    book.take(late.model_copy(update={"revision": 9}), 21.0, 9)
+    assert list(book.outdated(21.0)) == []
+
+
+def test_all_gateways_tell_of_one_problem() -> None:
+    """17.5: the same problem of several gateways is one, since the first has known it."""
+    slow = ReportedProblem.of(Course(judge([SLOW], GATEWAY)[0], 1.0))
+    reports = [
+        report(slow, reported(5.0)),
+        report(reported(3.0), gateway="gw-2"),
+        report(reported(1.0, ended=2.0), gateway="gw-3"),
+    ]
+    first, second = merged(reports)
+    assert (first.problem.id, first.problem.since) == ("bus_down", 3.0)
+    assert first.gateways == ("east/gw-1", "east/gw-2")
+    assert second.problem.id == "gateway_overloaded"
+
+
+def test_gateways_that_say_the_same_have_one_cause() -> None:
+    """17.3, 17.5: a file that all of them read, say. What names the gateway is its own."""
+    for fault, count in ((STATE, 1), (SLOW, 2)):
+        reports = []
+        for name in ("gw-1", "gw-2"):
+            (problem,) = judge([fault], gateway_subject("east", name))
+            reports.append(report(ReportedProblem.of(Course(problem, 1.0)), gateway=name))
+        found = merged(reports)
+        assert len(found) == count
+        assert sum(len(one.gateways) for one in found) == 2
+
+
+def test_the_cause_stands_above_what_was_there_before() -> None:
+    """17.3: the bus is down, and one app has been for longer; at all gateways and in a terminal."""
+    down = ReportedProblem.of(Course(judge([DOWN], GATEWAY)[0], 1.0))
+    found = merged([report(down), report(reported(5.0), gateway="gw-2")])
+    assert [one.problem.id for one in found] == ["bus_down", "app_down"]
+    listed = [problem_json(one, 9.0) for one in found]
+    assert present_problems([listed[1:], listed[:1]]) == listed
+
+
+def test_the_most_urgent_report_of_a_problem_counts() -> None:
+    """17.2: an app may be down for the clients of one cluster, and served by it in the others."""
+    served, down = (
+        ReportedProblem.of(Course(replace(judge([BUS], GATEWAY)[0], severity=severity), since))
+        for severity, since in ((Severity.WARNING, 1.0), (Severity.CRITICAL, 2.0))
+    )
+    (found,) = merged([report(served), report(down, gateway="gw-2")])
+    assert found.problem == down
+
+
+def test_a_gateway_that_starts_anew_is_answered_at_once() -> None:
+    """13.6: it was killed, and asks who should dial it. Its name is known, its process is new."""
+    book = ReportBook()
+    for place, starts in (("a", True), ("a", False), ("b", True), ("b", False)):
+        told = report().model_copy(update={"places": ((place, ""),)})
+        assert book.take(told, 0.0) is starts
+
+
+def test_a_gateway_falls_silent() -> None:
+    """17.5: after 60 s in which the bus was there; one that ended in order is not missed."""
+    book = ReportBook()
+    book.take(report(), 0.0)
+    book.take(report(gateway="gw-2"), 0.0)
+    book.take(report(gateway="gw-2", leaving=True), 1.0)
+    assert [current for _, current in book.last(SILENT - 1)] == [True]
+    assert [*book.silent(SILENT - 1, 0.0)] == []
+    assert [*book.silent(SILENT + 1, 30.0)] == []
+    (fault,) = book.silent(SILENT, 0.0)
+    assert fault.facts["gateway"] == "gw-1"
+    assert [current for _, current in book.last(SILENT)] == [False]

@@ -1,0 +1,163 @@
+"""Slow and failing apps, and clients over their limit, from counts."""
+
+import pickle
+from typing import Any
+
+import pytest
+
+from smartgw.problems import traffic_history
+from smartgw.problems.counts import MAX_KEYS, TrafficCounts, median_ms
+from smartgw.problems.judge import judge
+from smartgw.problems.problem import Problem
+from smartgw.problems.traffic import STEP, STEPS, TrafficWatch
+from tests.support.reported_errors import GATEWAY
+
+
+class Traffic:
+    """Requests to shop at a time of its own."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.watch = TrafficWatch(self.now)
+
+    def send(self, *answers: tuple[str, int, float], refused: str = "") -> list[Problem]:
+        """20 answers of each host, status and seconds within a step; returns what is told then."""
+        counts = TrafficCounts()
+        for host, status, seconds in answers:
+            for _ in range(20):
+                counts.count("shop", host, status, seconds)
+        if refused:
+            counts.refuse("shop", refused, 20)
+        # As it comes from another process.
+        self.watch.add(pickle.loads(pickle.dumps(counts)), self.now)
+        found = judge(self.watch.faults(self.now, lambda app: 600, lambda app: False), GATEWAY)
+        self.now += STEP
+        return list(found)
+
+
+def test_a_host_that_becomes_slow() -> None:
+    """17.8: three times the usual median and 250 ms above it, of the last minute."""
+    traffic = Traffic()
+    fast = ("shop-1", 200, 0.08)
+    for _ in range(STEPS + 1):
+        assert traffic.send(fast, ("shop-2", 200, 0.08)) == []
+    told = [traffic.send(fast, ("shop-2", 200, 2.4)) for _ in range(STEPS)][-1]
+    (problem,) = told
+    assert problem.id == "app_slow"
+    assert problem.message.endswith(" Only shop-2 is slow.")
+    assert problem.next == "Take it out, then look at its machine: smartgw drain --host shop-2"
+    assert [traffic.send(fast, ("shop-2", 200, 0.08)) for _ in range(STEPS)][-1] == []
+
+
+def test_a_slow_app_is_as_usual() -> None:
+    """17.8: what has always been slow is not slower."""
+    traffic = Traffic()
+    assert [traffic.send(("shop-1", 200, 2.0)) for _ in range(3 * STEPS)][-1] == []
+
+
+def test_a_suspended_app() -> None:
+    """17.7: it is told while clients ask for it, and no longer than it is suspended."""
+    watch, counts = TrafficWatch(0.0), TrafficCounts()
+    counts.fail("shop", "app_suspended")
+    watch.add(counts, 0.0)
+
+    def told(*suspended: str) -> list[str]:
+        faults = watch.faults(1.0, lambda app: 600, suspended.__contains__)
+        return [problem.id for problem in judge(faults, GATEWAY)]
+
+    assert told("shop") == ["app_suspended"]
+    assert told() == []
+
+
+def test_an_app_that_fails() -> None:
+    """17.8: 5 % of the answers are the app's own 5xx; those of the gateway are none of these."""
+    traffic = Traffic()
+    assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
+    (problem,) = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
+    assert "20 of 80 answers of the last minute are its own 5xx, all from shop-2." in (
+        problem.message
+    )
+    assert [traffic.send(("shop-1", 200, 0.01)) for _ in range(STEPS + 1)][-1] == []
+
+
+@pytest.mark.parametrize(
+    ("reason", "what"),
+    [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The login service")],
+)
+def test_a_plugin_that_fails(reason: str, what: str) -> None:
+    """17.8: it is told from 5 % of the requests on."""
+    traffic, counts = Traffic(), TrafficCounts()
+    counts.count("shop", "", 503, 0.0, answered=False)
+    counts.fail("shop", reason)
+    traffic.watch.add(counts, traffic.now)
+    assert traffic.send(("shop-1", 200, 0.01)) == []
+    traffic.watch.add(counts, traffic.now)
+    (problem,) = traffic.send()
+    assert problem.message == f"{what} of shop failed for 2 of 22 requests of the last minute."
+
+
+def test_a_client_over_its_limit() -> None:
+    """17.6: which app, how many, and who; it ends soon after the client does."""
+    traffic = Traffic()
+    (problem,) = traffic.send(("shop-1", 200, 0.01), ("", 429, 0.0), refused="198.51.100.7")
+    assert problem.message == (
+        "shop refused 20 of 40 requests of the last minute; 198.51.100.7 sent 100 % of them "
+        "(its limit: 600 a minute)."
+    )
+    assert traffic.send(("shop-1", 200, 0.01)) == []
+
+
+def test_counts_have_a_bound() -> None:
+    """17.8: many apps and clients cannot exhaust memory, and all that was added is taken back."""
+    traffic = Traffic()
+    for number in range(2 * MAX_KEYS):
+        counts = TrafficCounts()
+        counts.count(f"app-{number}", "h", 200, 0.01)
+        counts.refuse(f"app-{number}", "c")
+        traffic.watch.add(counts, traffic.now)
+    assert len(traffic.watch._minute) == MAX_KEYS
+    for _ in range(STEPS + 1):
+        traffic.send()
+    assert traffic.watch._minute == {}
+
+
+def test_the_last_minutes_are_kept() -> None:
+    """17.12: 15 minutes by app and host, an hour for the gateway; the least busy rows make room."""
+    watch = TrafficWatch(0.0)
+
+    def send(step: int, *hosts: str) -> dict[str, Any]:
+        counts = TrafficCounts()
+        for host in hosts:
+            counts.count("shop", host, 200 if host else 502, 0.08, answered=bool(host))
+        if "" in hosts:
+            counts.fail("shop", "no_upstream")
+        watch.add(counts, STEP * step, (100 * (step + 1), step + 1))
+        assert [*watch.faults(STEP * (step + 1), lambda app: 600, lambda app: False)] == []
+        assert [*watch.remember()] == []
+        return watch.history.of("shop")
+
+    assert send(0, "shop-1")["requests"] == [1]
+    found = send(1, "shop-1", "shop-1", "shop-2", "")
+    assert (found["requests"], found["failed"]) == ([1, 4], [0, 1])
+    assert found["errors"] == {"no_upstream": [0, 1]}
+    assert 56 < found["median_ms"][-1] < 120
+    assert watch.history.of("shop", "shop-1")["requests"] == [1, 2]
+    whole = watch.history.of_gateway()
+    assert (whole["requests"], whole["failed"]) == ([100, 100], [1, 1])
+    for step in range(2, traffic_history.STEPS + 2):
+        send(step)
+    assert watch.history._apps._rows == {}
+    assert len(watch.history.of("shop")["requests"]) == traffic_history.STEPS
+    assert len(watch.history.of_gateway()["requests"]) == traffic_history.STEPS + 2
+    rows = traffic_history.RecentRows(2, 1, 2)
+    assert [*rows.add({("a", None): (1,), ("b", None): (9,), ("c", None): (5,)})] == []
+    assert [rows.columns((app, None))[0][-1] for app in "abc"] == [0, 9, 5]
+
+
+def test_the_median() -> None:
+    """17.8: within a factor of the real one that is far below 3."""
+    assert median_ms({}) == 0
+    for ms in (1, 7, 80, 2400):
+        counts = TrafficCounts()
+        counts.count("a", "h", 200, ms / 1000)
+        assert 0.7 < median_ms(counts.hosts["a", "h"].times) / ms < 1.5

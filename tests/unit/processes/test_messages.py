@@ -1,0 +1,161 @@
+"""What control process and workers say to each other."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.processes.messages import (
+    PART_BYTES,
+    Frames,
+    Message,
+    apps_messages,
+    encode,
+    hosts_messages,
+    parted,
+    registered_messages,
+)
+from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.table import AppUpdate, HostUpdate
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.records import encode as encode_record
+from smartgw.state.records import key_of, register
+from smartgw_hosts.ownership.clusters import MAX_BYTES, parse
+from tests.support.directory_server import cluster_key, entry, list_text
+from tests.support.gateway import identity_of
+
+KEY = identity_of("host").public_key
+
+
+def passed(message: Message) -> Message:
+    """Return the message as the other process gets it."""
+    (there,) = Frames().feed(encode(message))
+    return there
+
+
+def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
+    return HostUpdate(
+        host_id, "http://10.0.0.1:80", KEY, apps, 100, not cut, cut, apps[1:], http2=cut
+    )
+
+
+@given(st.lists(st.dictionaries(st.text(), st.text()), max_size=5), st.data())
+def test_messages_pass_however_they_are_cut(
+    parts: list[dict[str, str]], data: st.DataObject
+) -> None:
+    """11.1: messages come out as they went in, wherever the stream is cut."""
+    messages = [{"parts": part, "type": "x"} for part in parts]
+    stream = b"".join(map(encode, messages))
+    frames, got, place = Frames(), [], 0
+    while place < len(stream):
+        size = data.draw(st.integers(1, len(stream) - place))
+        got += frames.feed(stream[place : place + size])
+        place += size
+    assert got == messages
+
+
+@given(
+    st.dictionaries(
+        st.text("abc", min_size=1),
+        st.tuples(st.lists(st.text(max_size=40), max_size=20), st.booleans()),
+        max_size=80,
+    ),
+    st.sets(st.text("xyz", min_size=1), max_size=20),
+)
+def test_hosts_come_out_as_they_went_in(
+    hosts: dict[str, tuple[list[str], bool]], gone: set[str]
+) -> None:
+    """3.8, 1.4: a worker learns every change of a host, and what its connections may carry."""
+    known = {name: host(name, *apps, cut=cut) for name, (apps, cut) in hosts.items()}
+    updates, removed = [], []
+    for message in map(passed, hosts_messages([*known, *gone], known)):
+        some, left = parted(message["changes"])
+        updates += some
+        removed += left
+    assert updates == list(known.values())
+    assert set(removed) == gone
+
+
+def test_many_hosts_are_many_messages() -> None:
+    """11.1: a whole table does not hold a worker's traffic up: it comes in small parts."""
+    known = {f"h{n}": host(f"h{n}", f"app-{n}") for n in range(5_000)}
+    messages = list(hosts_messages(known, known))
+    assert max(len(encode(message)) for message in messages) < 2 * PART_BYTES
+    assert sum(len(message["changes"]) for message in messages) == 5_000
+
+
+@given(st.sets(st.text(max_size=200)), st.sets(st.text(max_size=200)), st.booleans())
+def test_declared_apps(before: set[str], after: set[str], complete: bool) -> None:
+    """11.2: the apps that exist, and whether all are known, arrive as a change."""
+    apps = set(before)
+    messages = list(apps_messages(after, before, complete))
+    for message in messages:
+        for app, declared in message.get("changes", {}).items():
+            (apps.add if declared else apps.discard)(app)
+    assert apps == after
+    assert messages[-1] == {"type": "complete", "complete": complete}
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        ClusterView(Mode.NONE, "c1"),
+        ClusterView(Mode.UNKNOWN, "c1", None, {"c2": (cluster_key(2),)}),
+        ClusterView(Mode.UNKNOWN, "c1", parse(list_text())),
+        ClusterView(
+            Mode.GRACE,
+            "c1",
+            parse(list_text("c1", entry("c2", 2, state="draining"), affinity=False)),
+            {"c2": (cluster_key(2), cluster_key(3))},
+        ),
+    ],
+    ids=lambda view: f"{view.mode}",
+)
+def test_the_clusters_pass(view: ClusterView) -> None:
+    """4.6, 11.1: workers see the clusters as the control process does, with whose keys verify."""
+    assert passed({"type": "clusters", "view": view})["view"] == view
+
+
+def test_the_largest_list_of_clusters_passes() -> None:
+    """4.3: a list that is taken can be told on, with ports that it left out."""
+    urls = [[f"https://g{n}-{m}.example" for m in range(37)] for n in range(205)]
+    entries = [entry(f"c{n}", n, gateways=urls[n]) for n in range(205)]
+    data = list_text(*entries).replace(b", ", b",").replace(b": ", b":")
+    assert MAX_BYTES * 0.8 < len(data) <= MAX_BYTES
+    view = ClusterView(Mode.FRESH, "c1", parse(data))
+    assert passed({"type": "clusters", "view": view})["view"] == view
+
+
+def test_registered_apps_come_in_parts_and_are_one_change() -> None:
+    """11.1: the workers get the desired state from one process; none waits for a large table."""
+    apps = [
+        register(app_id=f"app {n}", hostnames=[f"{w}.app-{n}.example" for w in ("a", "b", "c")])
+        for n in range(1000)
+    ]
+    apps.append(
+        register(
+            app_id="shop",
+            label="store",
+            state="suspended",
+            origins=["https://a.example"],
+            own_cors=True,
+            limit=7,
+            head=300,
+            gap=20,
+            sticky={"cookie": "sid"},
+        )
+    )
+    draft = Draft(Desired())
+    for revision, app in enumerate(apps, 1):
+        draft.take(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
+    desired, _ = draft.done(len(apps), "b")
+    *parts, last = [
+        passed(message)
+        for message in registered_messages([*(app.app_id for app in apps), "gone"], desired)
+    ]
+    assert last == {"type": "publish"}
+    assert len(parts) > 3
+    assert all(len(encode(part)) < 2 * PART_BYTES for part in parts)
+    told = [app for part in parts for app in parted(part["changes"])[0]]
+    assert told == [desired.update(app.app_id) for app in apps]
+    assert isinstance(told[0], AppUpdate)
+    assert [gone for part in parts for gone in parted(part["changes"])[1]] == ["gone"]

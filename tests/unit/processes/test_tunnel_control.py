@@ -1,0 +1,191 @@
+"""What a gateway decides about hosts that dial it, without a connection (contract 13.5, 13.6)."""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from smartgw.admission.verified_hosts import HostClaim
+from smartgw.config.fields import Settings
+from smartgw.problems.report import GatewayReport
+from smartgw.processes import tunnel_control
+from smartgw.processes.tunnel_control import HostTunnels
+from smartgw.processes.verifier import HostVerifier
+from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.tunnels import (
+    AdmittedTunnel,
+    AskedOpening,
+    EndedTunnel,
+    RefusedTunnel,
+    TunnelEnd,
+    TunnelPlace,
+)
+from smartgw.state.state import DiscoveryState
+from smartgw.wiring import pool_settings
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.registry.records import HostRecord
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tunnel.judge import OpeningNonce
+from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening, read_opening
+from smartgw_hosts.tunnel.tokens import EnrolmentToken, digest_of
+from tests.support.api.stores import MemoryStore
+from tests.support.gateway import identity_of
+from tests.support.state_stores import until
+
+CLUSTER, HOST, PLACE = "eu-1", "gpu-7", "0123456789abcdef"
+GREETING = Greeting(CLUSTER, PLACE, "A" * 43)
+
+
+class Gateway:
+    """The rest of a gateway, as hosts that dial it need it."""
+
+    def __init__(self, folder: Path, mode: str) -> None:
+        values = {"cluster": CLUSTER, "base_domains": ["a.test"], "host_networks": ["127.0.0.0/8"]}
+        parts = {"trust": {"mode": mode}, "state": {"dir": str(folder)}}
+        self.settings = Settings.model_validate({**values, **parts})
+        self.trusting = True
+        self.view = ClusterView(Mode.NONE, CLUSTER)
+        self.durable = MemoryStore()
+        self.own_places = [TunnelPlace(PLACE)]
+        self.siblings: list[GatewayReport] = []
+        self.hears_all = True
+        self.broken = False
+        self.state = DiscoveryState(self.settings, pool_settings(self.settings))
+        self.tunnels = HostTunnels(self, self.state)
+
+    def tell_places(self, places: Sequence[TunnelPlace]) -> None:
+        """Tell nobody."""
+
+    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+        """Route nothing."""
+        if self.broken:
+            raise RuntimeError("an error of the gateway")
+
+    async def open(
+        self, key: str = HOST, token: str | None = None, number: int = 1
+    ) -> AdmittedTunnel | OpeningFault:
+        """Judge an opening of the host with this key."""
+        identity = identity_of(key)
+        described = Description(
+            "http://127.0.0.1:8080", ("shop",), identity.public_key, 100, "", ""
+        )
+        said = Message(MessageKind.ANNOUNCE, HOST, 1, 1, 0, described)
+        data = encode_opening(said, GREETING, identity, token)
+        opening = read_opening(data, len(data))
+        nonce = OpeningNonce(GREETING.nonce, time.monotonic())
+        answer = await self.tunnels.judge(
+            AskedOpening(PLACE, number, opening, nonce, "127.0.0.1", local=True)
+        )
+        return answer.fault if isinstance(answer, RefusedTunnel) else answer
+
+
+async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
+    """1.4, 13.3: with `trust.mode = "first-use"`, and only that key."""
+    gateway = Gateway(tmp_path, "first-use")
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
+    assert [host.apps for host in gateway.tunnels.hosts.records()] == [("shop",)]
+    await gateway.tunnels.stop()
+
+
+async def test_an_error_of_ours_is_an_answer(tmp_path: Path) -> None:
+    """13.3: the host tries again, and nothing waits for ever."""
+    gateway = Gateway(tmp_path, "first-use")
+    gateway.broken = True
+    assert await gateway.open() is OpeningFault.NOT_READY
+    assert gateway.tunnels.hosts.served == 0
+    gateway.broken = False
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    await gateway.tunnels.stop()
+
+
+async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: Path) -> None:
+    """13.6: it is not ready before; nor does it count its own drain."""
+    before = Gateway(tmp_path, "first-use")
+    before.state.start(lambda: True)
+    assert isinstance(await before.open(), AdmittedTunnel)
+    before.own_places = []
+    before.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.DRAINED))
+    await before.tunnels.stop()
+    await before.state.stop()
+    after = Gateway(tmp_path, "first-use")
+    await after.state.load(CachingResolver())
+    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have dialled",)
+    assert isinstance(await after.open(), AdmittedTunnel)
+    assert after.tunnels.waits() == ()
+    await after.tunnels.stop()
+    await after.state.stop()
+
+
+async def test_who_is_not_confirmed_learns_nothing_of_a_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.3, 13.5: an id that the verifier does not confirm is not enrolled, whatever runs there."""
+
+    async def answer(self: HostVerifier, claim: HostClaim) -> tuple[str, ...] | None:
+        return ("shop",) if claim.key == identity_of(HOST).public_key else None
+
+    monkeypatch.setattr(HostVerifier, "_answer", answer)
+    gateway = Gateway(tmp_path, "enrolment")
+    tunnels = gateway.settings.tunnels.model_copy(update={"verifier": "https://platform.test/"})
+    gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    gateway.tunnels.hosts.boots[HOST] = 2
+    assert await gateway.open() is OpeningFault.SUPERSEDED_BOOT
+    # Nor does a token get its id.
+    gateway.tunnels.hosts.boots[HOST] = 1
+    token = EnrolmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
+    await gateway.durable.write(token, 0)
+    gateway.tunnels.follow(gateway.durable.desired)
+    assert await gateway.open("another", "join-1.a") is OpeningFault.NOT_ENROLLED
+    gateway.tunnels.hosts.boots[HOST] = 2
+    assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
+    await gateway.tunnels.stop()
+
+
+async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """13.5: some time after the last tunnel to any gateway. Its use of the token stays used."""
+    monkeypatch.setattr(tunnel_control, "EPHEMERAL_SECONDS", 0.0)
+    monkeypatch.setattr(tunnel_control, "REPORT_SECONDS", 0.0)
+    monkeypatch.setattr(tunnel_control, "LOOK_SECONDS", 0.01)
+    gateway = Gateway(tmp_path, "enrolment")
+    ends = time.time() + 60
+    token = EnrolmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
+    token = replace(token, ephemeral=True)
+    await gateway.durable.write(token)
+    gateway.tunnels.follow(gateway.durable.desired)
+    assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
+
+    def hosts() -> list[str]:
+        gateway.tunnels.follow(gateway.durable.desired)
+        (found,) = gateway.durable.desired.all_of(EnrolmentToken)
+        return [host_id for host_id, _ in found.hosts]
+
+    facts = {"gateway": "g2", "cluster": CLUSTER, "version": "1", "revision": None, "mode": "live"}
+    sibling = GatewayReport.model_validate({**facts, "leaving": False, "problems": ()})
+    gateway.siblings = [sibling]
+    assert hosts() == [HOST]
+    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    await until(lambda: HOST in gateway.tunnels.idle())
+    assert hosts() == [HOST], "another gateway may have its tunnels"
+    gateway.siblings, gateway.hears_all = [], False
+    await asyncio.sleep(0.1)
+    assert hosts() == [HOST], "so may one that is silent"
+    gateway.hears_all = True
+    gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
+    await until(lambda: not hosts())
+    assert await gateway.open("another", "join-1.secret") is OpeningFault.TOKEN_OVER
+    await gateway.tunnels.stop()
+
+
+async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
+    """13.12: no limit of an address counts tunnels, so those of a host have their own."""
+    gateway = Gateway(tmp_path, "first-use")
+    answers = [await gateway.open(number=number) for number in range(66)]
+    assert answers.count(OpeningFault.OVERLOADED) == 2
+    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    await gateway.tunnels.stop()

@@ -1,0 +1,177 @@
+"""What the end of an attempt says of a peer: the path over a link on which nothing happens."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smartgw.admission.limit_fields import LimitFields, LimitPolicy
+from smartgw.config.load import Settings
+from smartgw.errors import ANSWERS, Reason
+from smartgw.proxy.proxy import Proxy
+from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.snapshot import VirtualHost
+from smartgw.rules.routed import PluginResponse, Routed
+from smartgw.telemetry.counters import Counters
+from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, no_request
+from smartgw.transport.headers import peer_response_names
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.pool import Pools
+from smartgw_hosts.http.heads import Bounds, parse_response
+from smartgw_hosts.ownership.clusters import parse
+from tests.support.raw_peer import entry, list_text
+
+SETTINGS = {
+    "cluster": "c1",
+    "base_domains": ["smart-app.example"],
+    "host_networks": ["127.0.0.0/8"],
+    "trust": {"mode": "first-use"},
+}
+
+
+class Still(ConnectionPool):
+    """A link on which requests wait."""
+
+    def take(self, exchange: Exchange) -> None:
+        return None
+
+    def withdraw(self, exchange: Exchange) -> None: ...
+
+    def done(self, exchange: Exchange) -> None:
+        self.outstanding -= 1
+
+
+class Client:
+    """The downstream. `status`: what it was answered."""
+
+    client_address, status = SimpleNamespace(peer="192.0.2.1", scheme=b"http"), 0
+
+    def await_head(self) -> None: ...
+
+    def send_head(self, exchange: Exchange, status: int, *_: object) -> None:
+        self.status = status
+
+
+class Entry:
+    """A gateway of c1, whose list has c2 besides; what goes there waits on `link`."""
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        settings = Settings.model_validate(SETTINGS)
+        pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        self.path = pools.handler = Proxy(settings, pools, Counters(), None)
+        self.link = Still(cluster_id="c2")
+        peers: Any = SimpleNamespace(link=lambda _: self.link)
+        self.path.router.peers = peers
+        clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2))
+        listed = parse(list_text(*clusters))
+        self.view = self.path.router.view = ClusterView(Mode.FRESH, "c1", listed)
+        self.apps = (app for n in range(1_000) if self.view.owner(app := f"app-{n}") == "c2")
+
+    @property
+    def aside(self) -> tuple[str, ...]:
+        return self.path.router.failover.aside()
+
+    def write(self, ago: float = 0.0) -> Exchange:
+        """A write for one more app of c2's, on its way there since so many seconds."""
+        client: Any = Client()
+        request = no_request()
+        request.method = b"POST"
+        exchange = Exchange(client, request, asyncio.get_running_loop().time() - ago, 30.0)
+        exchange.limits = LimitFields(LimitPolicy("app", 1, 60), 0, 0)
+        exchange.vhost = VirtualHost(next(self.apps), ())
+        exchange.request_done = True
+        self.path.router.route(exchange)
+        assert exchange.link is self.link
+        return exchange
+
+    def set_aside(self) -> None:
+        for _ in range(5):
+            self.path.attempt_failed(self.write(), Reason.UPSTREAM_REFUSED)
+        assert self.aside == ("c2",)
+
+
+TOLD = [reason for reason, answer in ANSWERS.items() if answer.status in (502, 503, 504)]
+
+
+@pytest.mark.parametrize("reason", TOLD)
+async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -> None:
+    """5.2: a gateway that says why it cannot serve is there, whatever the reason."""
+    made = Entry()
+    made.set_aside()
+    exchange = made.write()
+    exchange.sent = Sent.FULL
+    status = ANSWERS[reason].status
+    head = b"HTTP/1.1 %d No\r\nContent-Length: 0\r\nX-Smartgw-Answer: failed=%b; sent=full"
+    told = parse_response(
+        head % (status, reason.value.encode()), peer_response_names(), Bounds(), b"POST"
+    )
+    made.path.reply(exchange, told, b"", True)
+    assert made.aside == ()
+    assert exchange.over
+    assert exchange.reason in (reason, Reason.OWNER_UNCLEAR)
+
+
+@pytest.mark.parametrize(
+    ("left", "reason"), [(0.02, Reason.UPSTREAM_TIMEOUT), (5.0, Reason.UPSTREAM_REFUSED)]
+)
+async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reason: Reason) -> None:
+    """5: past the deadline it is 504, by whose clock ever; before it the first failure is told."""
+    made = Entry()
+    exchange = made.write(30.0 - left)
+    exchange.sent, exchange.failure = Sent.FULL, Reason.UPSTREAM_REFUSED
+    head = b"HTTP/1.1 504 No\r\nX-Smartgw-Answer: failed=upstream_timeout; sent=full"
+    told = parse_response(head, peer_response_names(), Bounds(), b"POST")
+    made.path.reply(exchange, told, b"", True)
+    assert exchange.reason is reason
+
+
+async def test_what_failed_before_an_answer_is_not_why_that_stalled() -> None:
+    """5: the first failure is told where there was no answer; else the answer's own."""
+    made = Entry()
+    exchange = made.write()
+    exchange.failure = Reason.UPSTREAM_RESET
+    router = made.path.router
+    assert router.told(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.UPSTREAM_RESET
+    exchange.status = 200
+    assert router.told(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.PEER_TIMEOUT
+
+
+@pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.NO_UPSTREAM])
+async def test_what_is_ours_is_no_failure_of_a_peer(reason: Reason) -> None:
+    """5.2: no peer is set aside since we have no room for a connection, or it left the list."""
+    made = Entry()
+    for _ in range(10):
+        made.path.attempt_failed(made.write(), reason)
+    assert made.aside == ()
+
+
+@pytest.mark.parametrize("sent", Sent)
+async def test_who_waits_in_vain_says_nothing_of_a_peer(sent: Sent) -> None:
+    """5.2: an app there is slow, or all connections are in use: no failure of the peer's."""
+    made = Entry()
+    for _ in range(10):
+        exchange = made.write(30.0)
+        exchange.sent = sent
+        made.path.timed_out(exchange, by_client=False)
+        assert exchange.reason is Reason.PEER_TIMEOUT
+    assert made.aside == ()
+
+
+async def test_nothing_continues_a_request_whose_error_waits_for_a_plugin() -> None:
+    """5.5: neither the answer of the rate limit's store, nor the next look for a moving host."""
+    made = Entry()
+    exchange = made.write()
+    exchange.routed = Routed(None, ())
+    exchange.routed.held = PluginResponse(504, [], 0, 0)
+    exchange.link = exchange.forward = None
+    store: Any = SimpleNamespace(now=1)
+    limits = made.path.limits
+    limits.store = store
+    place = limits._place(exchange.vhost, exchange.client)
+    limits._told((exchange, place, 1), 0, (1, 0))
+    made.path.router._look_again(exchange)
+    assert not exchange.over

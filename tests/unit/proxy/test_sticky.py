@@ -1,0 +1,287 @@
+"""3.7: an app keeps its callers at one host: what tells them apart, and what the cookie says."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.proxy.load_balancer import keep
+from smartgw.proxy.sticky import Callers, cookies, token_of, without_ours
+from smartgw.routing.policy import AppPolicy, read_sticky, write_sticky
+from smartgw.routing.snapshot import HostEntry, VirtualHost
+from smartgw.transport import headers
+from smartgw_hosts.http.heads import Bounds, RequestHead, parse_request
+from tests.support.gateway import identity_of
+
+CALLERS = [b"caller-%d" % number for number in range(4_000)]
+
+
+def entry(name: str, weight: int = 100, *, drained: bool = False) -> HostEntry:
+    """A host of this name."""
+    key = identity_of(name).public_key
+    return HostEntry(name, f"http://{name}:80", key, weight, drained)
+
+
+HOSTS = tuple(entry(f"shop-{number}") for number in range(5))
+TOKENS = [token_of("shop", host.host_id, host.key).decode() for host in HOSTS]
+
+
+def request(*lines: str, target: str = "/") -> RequestHead:
+    """A request with these fields, as the gateway reads it."""
+    head = "\r\n".join([f"GET {target} HTTP/1.1", "Host: shop.test", *lines]).encode("latin1")
+    return parse_request(head, headers.request_names(()), Bounds())
+
+
+def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEntry) -> VirtualHost:
+    """The app's route, with this member in its record."""
+    return VirtualHost("shop", hosts, (), AppPolicy(sticky=read_sticky(sticky)), drained)
+
+
+# ---- the choice ----
+
+
+@given(st.lists(st.integers(1, 1000), min_size=2, max_size=12), st.binary(max_size=20), st.data())
+def test_only_callers_of_a_host_that_goes_move(
+    weights: list[int], caller: bytes, data: st.DataObject
+) -> None:
+    """3.7: they stay while that host is healthy; whoever else goes or comes is nothing to them."""
+    hosts = [entry(f"h{number}", weight) for number, weight in enumerate(weights)]
+    kept = keep(hosts, caller)
+    assert kept is not None
+    gone = data.draw(st.sampled_from(hosts))
+    left = [host for host in data.draw(st.permutations(hosts)) if host is not gone]
+    after = keep(left, caller)
+    assert after in left
+    assert after is kept or gone is kept
+
+
+def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
+    """3.7: of the callers of others, only those move that are the new one's."""
+    before = [keep(HOSTS, caller) for caller in CALLERS]
+    new = entry("new")
+    after = [keep([*HOSTS, new], caller) for caller in CALLERS]
+    moved = [now for was, now in zip(before, after, strict=True) if was is not now]
+    assert set(moved) == {new}
+    assert len(moved) / len(CALLERS) == pytest.approx(1 / 6, rel=0.2)
+
+
+def test_callers_are_shared_out_by_weight() -> None:
+    """3.7: a host of twice the weight keeps twice as many."""
+    hosts = [entry("a", 100), entry("b", 200), entry("c", 700)]
+    found = Counter(keep(hosts, caller).host_id for caller in CALLERS)  # type: ignore[union-attr]
+    for host in hosts:
+        assert found[host.host_id] / len(CALLERS) == pytest.approx(host.weight / 1000, rel=0.15)
+
+
+def test_nobody_is_kept_without_hosts() -> None:
+    """3.7: no host, no choice."""
+    assert keep([], b"caller") is None
+    assert Callers().host(route("address", ()), request(), "192.0.2.1") is None
+
+
+# ---- who has which host ----
+
+OURS = [f"Cookie: smartgw_host={token}" for token in TOKENS]
+BOTH = f"Cookie: a=1; sid=x; smartgw_host={TOKENS[2]}; b=2"
+OTHER = token_of("another", HOSTS[2].host_id, HOSTS[2].key).decode()
+
+
+@pytest.mark.parametrize(
+    ("sticky", "lines", "host"),
+    [
+        pytest.param("cookie", [OURS[2]], 2, id="it is named"),
+        pytest.param("cookie", [], None, id="a new caller"),
+        pytest.param("cookie", ["Cookie: smartgw_host=AAAAAAAAAAAAAAAA"], None, id="unknown"),
+        pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}"], None, id="another app's"),
+        pytest.param("cookie", ["Cookie: smartgw_host=shop-2"], None, id="a host's id"),
+        pytest.param("cookie", [f"Cookie: smartgw_host={OTHER}", OURS[1]], 1, id="the first good"),
+        pytest.param({"cookie": "sid"}, [BOTH], 2, id="with a session of the app"),
+        pytest.param({"cookie": "sid"}, [OURS[2]], None, id="without one"),
+        pytest.param({"cookie": "sid"}, [f"{OURS[2]}; sid="], None, id="with an empty one"),
+        pytest.param({"cookie": "SID"}, [BOTH], None, id="cookies have a case"),
+        pytest.param({"header": "X-Tenant"}, [], None, id="no header"),
+        pytest.param({"header": "X-Tenant"}, ["X-Tenant:"], None, id="an empty header"),
+    ],
+)
+def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None) -> None:
+    """3.7: ours names the host; beside the app's own cookie, only while that is there."""
+    found = Callers().host(route(sticky), request(*lines), "192.0.2.1")
+    assert found is (None if host is None else HOSTS[host])
+
+
+def test_a_value_or_an_address_has_one_host() -> None:
+    """3.7: whatever else the request says, at every gateway, and for each value its own."""
+    by_header, by_address = route({"header": "x-tenant"}), route("address")
+    found = set()
+    for number in range(50):
+        line = f"X-TENANT: t{number}"
+        one = Callers().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
+        assert one is Callers().host(by_header, request(line, target="/b"), "2001:db8::1")
+        client = f"192.0.2.{number}"
+        other = Callers().host(by_address, request(), client)
+        assert other is Callers().host(by_address, request(line), f"::ffff:{client}")
+        found |= {one, other}
+    assert found == set(HOSTS)
+
+
+def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
+    """3.7, 11.1: who has a cookie for it stays; an address cannot tell old from new."""
+    leaving = entry("shop-2", drained=True)
+    left = tuple(host for host in HOSTS if host.host_id != "shop-2")
+    assert Callers().host(route("cookie", left, leaving), request(OURS[2]), "") is leaving
+    by_address = route("address", left, leaving)
+    for number in range(100):
+        assert Callers().host(by_address, request(), f"192.0.2.{number}") in left
+
+
+def test_what_is_remembered_follows_the_hosts() -> None:
+    """3.7: a host that has gone is nobody's any more, at once."""
+    callers = Callers()
+    for sticky, line in (("cookie", OURS[1]), ("address", "X: y")):
+        whole = route(sticky)
+        kept = callers.host(whole, request(line), "192.0.2.1")
+        assert kept is not None
+        rest = tuple(host for host in HOSTS if host is not kept)
+        assert callers.host(route(sticky, rest), request(line), "192.0.2.1") is not kept
+
+
+# ---- what the app sees ----
+
+
+@pytest.mark.parametrize(
+    ("sent", "seen"),
+    [
+        ("Cookie: a=1; smartgw_host=x; b=2", "Cookie: a=1; b=2"),
+        ("Cookie: smartgw_host=x; a=1", "Cookie: a=1"),
+        ("Cookie: a=1; smartgw_host=x", "Cookie: a=1"),
+        ('cookie: a=1;smartgw_host=x;  b = "2" ;c', 'cookie: a=1;  b = "2" ;c'),
+        ("Cookie: smartgw_host=x", None),
+        ("Cookie: smartgw_host=x; smartgw_host=y", None),
+        (
+            "Cookie: my_smartgw_host=x; smartgw_hosts=y",
+            "Cookie: my_smartgw_host=x; smartgw_hosts=y",
+        ),
+        ("Cookie: a=smartgw_host=x; ;", "Cookie: a=smartgw_host=x; ;"),
+        ("X-Cookie: smartgw_host=x", "X-Cookie: smartgw_host=x"),
+    ],
+)
+def test_an_app_sees_its_own_cookies_as_they_were_sent(sent: str, seen: str | None) -> None:
+    """3.7, 3.5: ours is taken out, all else passes byte for byte."""
+    whole = request("X-Before: 1", sent, "X-After: 2")
+    found = without_ours(whole)
+    wanted = ["X-Before: 1", *([] if seen is None else [seen]), "X-After: 2"]
+    assert found.lines[1:] == [line.encode() for line in wanted]
+    assert whole.lines[2] == sent.encode()  # another cluster may still have to read it
+
+
+_PAIR = st.from_regex(r"[a-z]{1,4}=[!#-+\--:<-\[\]-~]{0,6}", fullmatch=True)
+
+
+@given(st.lists(_PAIR, max_size=5), st.integers(0, 5))
+def test_ours_leaves_no_trace(pairs: list[str], place: int) -> None:
+    """3.7: an app gets the header that it would get without our cookie."""
+    ours = [*pairs[:place], "smartgw_host=AbC-_123", *pairs[place:]]
+    found = without_ours(request(f"Cookie: {'; '.join(ours)}"))
+    assert found.lines[1:] == ([f"Cookie: {'; '.join(pairs)}".encode()] if pairs else [])
+    sent = [pair.encode().partition(b"=") for pair in pairs]
+    for wanted in {name for name, _, _ in sent}:
+        assert list(cookies(found, wanted)) == [v for name, _, v in sent if name == wanted]
+
+
+# ---- what the caller gets ----
+
+
+def answer(
+    sticky: object, *sent: str, status: int = 200, got: str = "", scheme: str = "http"
+) -> list[str]:
+    """The lines that an answer of the third host gets."""
+    answered = HOSTS[2].host_id, HOSTS[2].key
+    lines = [line.encode() for line in sent]
+    asked = request(got) if got else request()
+    found = Callers().fields(route(sticky), asked, answered, status, lines, scheme.encode())
+    return [line.decode().replace(TOKENS[2], "THIRD") for line in found]
+
+
+NEW = "Set-Cookie: smartgw_host=THIRD; Path=/; HttpOnly; SameSite=Lax"
+
+
+@pytest.mark.parametrize(
+    ("found", "wanted"),
+    [
+        pytest.param(answer("cookie"), [NEW], id="a new caller"),
+        pytest.param(answer("cookie", scheme="https"), [f"{NEW}; Secure"], id="over TLS"),
+        pytest.param(answer("cookie", got=OURS[2]), [], id="it knows"),
+        pytest.param(answer("cookie", got=OURS[1]), [NEW], id="another host answered"),
+        pytest.param(answer("cookie", status=503), [], id="nobody is kept where it fails"),
+        pytest.param(answer("cookie", "Cache-Control: public, max-age=9"), [], id="for all"),
+        pytest.param(answer("cookie", "Cache-Control: private"), [NEW], id="for one"),
+        pytest.param(answer({"header": "x"}), [], id="a header needs no cookie"),
+        pytest.param(answer("address"), [], id="an address needs no cookie"),
+        pytest.param(answer({"cookie": "sid"}), [], id="no session"),
+        pytest.param(answer({"cookie": "sid"}, "Set-Cookie: id=1"), [], id="another cookie"),
+        pytest.param(answer({"cookie": "sid"}, got="Cookie: sid=1"), [NEW], id="its host is gone"),
+        pytest.param(
+            answer({"cookie": "sid"}, "set-cookie: sid=1;Path=/a; Max-Age=9; SameSite=None"),
+            ["Set-Cookie: smartgw_host=THIRD;Path=/a; Max-Age=9; SameSite=None; HttpOnly"],
+            id="it lives as long as the session",
+        ),
+        pytest.param(
+            answer({"cookie": "sid"}, "Set-Cookie: sid=; Max-Age=0; HttpOnly", got=BOTH),
+            ["Set-Cookie: smartgw_host=THIRD; Max-Age=0; HttpOnly"],
+            id="it ends with the session",
+        ),
+        pytest.param(
+            answer({"cookie": "sid"}, "Set-Cookie: sid=2", got=BOTH),
+            ["Set-Cookie: smartgw_host=THIRD; HttpOnly"],
+            id="a new session at the same host",
+        ),
+    ],
+)
+def test_the_cookie_that_an_answer_gets(found: list[str], wanted: list[str]) -> None:
+    """3.7: one of ours, or beside the app's own whenever an answer sets that."""
+    assert found == wanted
+
+
+def test_the_cookie_says_nothing_of_the_inside() -> None:
+    """3.7: neither app nor host stands in it, and each app has other names for the same host."""
+    names = {token_of(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
+    assert len(names) == 2
+    assert all(len(name) == 16 and b"shop" not in name for name in names)
+    assert token_of("shop", "shop-1", HOSTS[2].key) not in names
+
+
+# ---- the member of a record ----
+
+
+@pytest.mark.parametrize(
+    "value", [None, "cookie", "address", {"cookie": "JSESSIONID"}, {"header": "x-tenant"}]
+)
+def test_each_form_is_written_as_it_was_read(value: object) -> None:
+    """3.7: the forms of `sticky`."""
+    assert write_sticky(read_sticky(value)) == value
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        ("header", 'must be "cookie"'),
+        ("", 'must be "cookie"'),
+        (True, 'must be "cookie"'),
+        ({}, 'must be "cookie"'),
+        ({"address": "x"}, 'must be "cookie"'),
+        ({"cookie": "a", "header": "b"}, 'must be "cookie"'),
+        ({"cookie": ""}, "characters of a token"),
+        ({"cookie": "a b"}, "characters of a token"),
+        ({"cookie": "ü"}, "characters of a token"),
+        ({"header": "x" * 101}, "characters of a token"),
+        ({"header": 7}, "characters of a token"),
+        ({"cookie": "smartgw_host"}, "the gateway's own"),
+    ],
+)
+def test_what_is_no_form_is_refused(value: object, said: str) -> None:
+    """3.7: with what would be right."""
+    with pytest.raises(ValueError, match=said):
+        read_sticky(value)

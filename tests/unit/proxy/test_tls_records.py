@@ -1,0 +1,171 @@
+"""What a TLS connection keeps of its input, and how much it decrypts at once (contract 3.12)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import ssl
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from smartgw.transport.downstream.tls_server import TlsTransport
+from tests.support.tls import trusting, write_certificate
+
+
+class Watched:
+    """TLS that notes how much its buffers ever held, which they never give back."""
+
+    def __init__(
+        self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+    ) -> None:
+        self._tls, self._incoming, self._outgoing = tls, incoming, outgoing
+        self.most = 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._tls, name)
+
+    def read(self, size: int) -> bytes:
+        self.most = max(self.most, self._incoming.pending)
+        return self._tls.read(size)
+
+    def write(self, data: bytes) -> int:
+        size = self._tls.write(data)
+        self.most = max(self.most, self._outgoing.pending)
+        return size
+
+
+class Ends:
+    """A client and the gateway's side of its connection, before the handshake."""
+
+    def __init__(self, folder: Path) -> None:
+        files = write_certificate(folder)
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server.load_cert_chain(files["certificate"], files["key"])
+
+        def accept(_: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Any:
+            self.tls = Watched(server.wrap_bio(incoming, outgoing, True), incoming, outgoing)
+            return self.tls
+
+        self.above = Mock(spec=asyncio.Protocol)
+        self.sent = bytearray()
+        self.socket = Mock(
+            write=self.sent.extend,
+            is_closing=lambda: False,
+            get_extra_info=lambda *_: ("127.0.0.1", 1),
+        )
+        self.soon: list[Any] = []
+        self.handshakes = Mock(loop=SimpleNamespace(call_soon=self.soon.append))
+        self.transport = TlsTransport(self.handshakes, accept, lambda _: self.above, None)
+        self.transport.connection_made(self.socket)
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.client = trusting().wrap_bio(
+            self.incoming, self.outgoing, server_hostname="a.smart-app.test"
+        )
+
+    def send(self) -> None:
+        """Pass all that the client has written as one read."""
+        self.transport.data_received(self.outgoing.read())
+
+    def rest(self) -> None:
+        """Run the event loop until nothing is left to do."""
+        while self.soon:
+            self.soon.pop()()
+
+    def received(self) -> bytes:
+        """Return all that was decrypted."""
+        return b"".join(call.args[0] for call in self.above.data_received.call_args_list)
+
+
+@pytest.fixture
+def ends(tmp_path: Path) -> Ends:
+    """Both ends after the handshake."""
+    made = Ends(tmp_path)
+    while not made.above.connection_made.called:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            made.client.do_handshake()
+        made.send()
+        made.transport.go_on()
+        made.incoming.write(bytes(made.sent))
+        made.sent.clear()
+    return made
+
+
+def test_buffers_stay_small(ends: Ends) -> None:
+    """3.12: a megabyte that comes or leaves at once passes through them in a few records."""
+    ends.client.write(bytes(1_000_000))
+    ends.send()
+    # The first large read is decrypted only as far as the protocol wants it.
+    ends.transport.pause_reading()
+    ends.soon.pop()()
+    assert not ends.soon
+    assert ends.above.data_received.call_count <= 1
+    ends.transport.resume_reading()
+    while len(ends.received()) < 500_000:
+        assert not ends.socket.resume_reading.called
+        ends.soon.pop()()
+    ends.rest()
+    assert ends.socket.resume_reading.called
+    ends.client.write(bytes(1_000_000))
+    ends.send()
+    ends.rest()
+    assert len(ends.received()) == 2_000_000
+    ends.transport.write(bytes(1_000_000))
+    assert len(ends.sent) > 1_000_000
+    assert 16_384 <= ends.tls.most <= 3 * 16_384
+
+
+@pytest.mark.parametrize("before", [0, 1_000_000])
+def test_tiny_records_take_turns(ends: Ends, before: int) -> None:
+    """3.11: a read holds 10,000 of them, and the event loop makes 32 reads in a row."""
+    ends.client.write(bytes(before))
+    ends.send()
+    ends.rest()
+    sent = os.urandom(10_000)
+    for place in range(len(sent)):
+        ends.client.write(sent[place : place + 1])
+    ends.socket.reset_mock()
+    ends.send()
+    assert len(ends.received()) < before + len(sent)
+    assert ends.socket.pause_reading.called
+    ends.rest()
+    assert ends.received()[before:] == sent
+    assert ends.socket.method_calls[-1][0] == "resume_reading"
+
+
+def test_nothing_is_kept_after_close_notify(ends: Ends) -> None:
+    """3.11: a WebSocket stays open for what its app still sends, and its socket is read."""
+    ends.above.eof_received.return_value = True
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ends.client.unwrap()
+    ends.send()
+    for size in (1_000, 1_000_000):
+        ends.transport.data_received(bytes(size))
+        ends.rest()
+    assert not ends.transport._incoming.pending
+    assert ends.above.eof_received.call_count == 1
+
+
+def test_close_notify_after_our_own_loses_nothing(ends: Ends) -> None:
+    """3.6: a slow receiver that ends its direction still gets what the socket has not taken yet."""
+    ends.above.eof_received.return_value = False
+    ends.transport.write_eof()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ends.client.unwrap()
+    ends.send()
+    assert ends.socket.close.called
+    assert not ends.socket.abort.called
+
+
+def test_half_a_hello_takes_no_turn(tmp_path: Path) -> None:
+    """9.4: it would count against an honest address, and a stranger's would fill the queue."""
+    ends = Ends(tmp_path)
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ends.client.do_handshake()
+    for byte in ends.outgoing.read():
+        ends.transport.data_received(bytes([byte]))
+    assert ends.handshakes.queue.call_count == 1

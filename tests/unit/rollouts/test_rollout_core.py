@@ -1,0 +1,167 @@
+"""The decisions of a rollout, without any gateway."""
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.errors import Reason
+from smartgw.problems.counts import TrafficCounts
+from smartgw.problems.report import GatewayReport, ReportedRollout
+from smartgw.problems.traffic_history import TrafficHistory
+from smartgw.rollouts.core.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.rollouts.core.strategy import Strategy
+from smartgw.rollouts.core.traffic import MISROUTED
+from smartgw.rollouts.hearing import Hearing
+from smartgw.rollouts.rollout import Rollout
+from smartgw.state.records import decode, encode, key_of
+from tests.support.cases.rollouts import ANSWERS, callers, happen, rollouts
+from tests.support.paths import DATA_DIR
+
+CASES = DATA_DIR / "bundles"
+NAMES = ["c/a", "c/b", "c/c"]
+
+
+def test_the_cases() -> None:
+    """16.10 to 16.15, 16.20."""
+    outcomes = [*rollouts(CASES), *callers(CASES)]
+    assert len(outcomes) == 217
+    assert [case for case, wanted, found in outcomes if wanted != found] == []
+
+
+@given(
+    st.sampled_from(["immediate", "staged", "canary"]),
+    st.integers(0, 2),
+    st.lists(st.tuples(st.sampled_from([*ACTS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES))),
+)
+def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]) -> None:
+    """16.12, 16.14: an end is final, shares change with the step only, complete means all."""
+    strategy = Strategy(strategy=name, max_failures=most)
+    before = planned("r-1", strategy, NAMES, 1, 0)
+    for number, (event, gateway) in enumerate([("start", ""), *events]):
+        machine = RolloutMachine(strategy, before, before.generation, 10 * number)
+        happen(machine, {"event": event, "gateway": gateway}, "author")
+        after = machine.progress
+        assert after == before or not before.state.over
+        assert after.state.undone or not before.state.undone
+        assert after.step > before.step or all(after.share(n) == before.share(n) for n in NAMES)
+        if after.state == "complete":
+            assert {(after.share(n), after.members[n].answer.value) for n in NAMES} == {
+                (100, "acked")
+            }
+        before = after
+
+
+def test_a_thousand_gateways_fit_into_the_head() -> None:
+    """16.10."""
+    strategy, names = Strategy(strategy="staged"), [f"eu/gw-{n**7:x}" for n in range(1000)]
+    progress = planned("r-1", strategy, names, 1, 0)
+    piece = Rollout(id="r-1", created=0, strategy=strategy, progress=progress).piece()
+    assert decode(key_of(piece), encode(piece)) == piece
+
+
+class Led:
+    """A rollout that `a` leads. It is paused at second 0, and `b` has the new rules."""
+
+    def __init__(self, **settings: object) -> None:
+        strategy = Strategy.model_validate({"waves": [{"gateways": ["c/b"]}], **settings})
+        machine = RolloutMachine(strategy, planned("r-1", strategy, NAMES, 1, 0), 1, 0)
+        machine.act("start", "me", "me")
+        self.rollout = Rollout(id="r-1", created=0, strategy=strategy, progress=machine.progress)
+        self.hearing = Hearing("c/a", 0)
+        assert self.at(0, "abc") == "paused"
+
+    def at(self, now: float, speakers: str, *, leaving: bool = False, **said: Any) -> str:
+        """Have some gateways report on the first step. Return the state."""
+        rollout, answer = self.rollout, ReportedRollout(id="r-1", step=1, **said)
+        for one in speakers:
+            report = GatewayReport(
+                gateway=one,
+                cluster="c",
+                version="1",
+                revision=1,
+                mode="live",
+                leaving=leaving,
+                problems=(),
+                rollouts=(answer,),
+            )
+            self.hearing.take(report, now)
+        machine = RolloutMachine(rollout.strategy, rollout.progress, 1, now)
+        self.hearing.tell(machine, rollout, now)
+        self.rollout = rollout.model_copy(update={"progress": machine.progress})
+        return machine.progress.state.value
+
+
+def test_silence_counts_while_others_are_heard() -> None:
+    """16.13, 16.19: not for a leader that is cut off, nor for the time without the state."""
+    assert [Led().at(59, "ac"), Led().at(60, "ac")] == ["paused", "rolling_back"]
+    cut_off, away = Led(), Led()
+    assert [cut_off.at(100, "a"), cut_off.at(101, "ac")] == ["paused", "paused"]
+    away.hearing.interrupt(50)
+    assert [away.at(109, "ac"), away.at(110, "ac")] == ["paused", "rolling_back"]
+
+
+@pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
+def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
+    """16.12, 16.14: the end of the pause promotes no aborted rollout (Argo Rollouts 1152)."""
+    led = Led(promote_after=30)
+    if aborted:
+        machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 10)
+        machine.act("abort", "me", "me")
+        led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
+    for now in (30, 31):
+        led.at(now, "abc")
+    assert {*map(led.rollout.progress.share, NAMES)} == {share}
+
+
+def test_a_dead_canary_is_not_promoted() -> None:
+    """16.12: `promote_after` may be shorter than the time after which silence counts."""
+    led = Led(promote_after=10)
+    assert [led.at(10, "ac"), led.at(11, "abc"), led.at(12, "abc")] == ["paused", *["running"] * 2]
+
+
+@pytest.mark.parametrize(("then", "stays"), [("abc", True), ("ac", False)])
+def test_a_handover_is_no_leaving(then: str, stays: bool) -> None:
+    """16.11: who has ended in order counts no more."""
+    led = Led()
+    led.at(1, "b", leaving=True)
+    assert led.at(100, then) == "paused"
+    assert ("c/b" in led.rollout.progress.members) == stays
+
+
+def test_a_killed_gateway_can_be_removed() -> None:
+    """16.11: it counts no more, until it returns."""
+    led = Led(answer_within=20)
+    machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
+    with pytest.raises(ActRefused, match="not been silent"):
+        led.hearing.remove(machine, led.rollout, "c/c", 19)
+    led.hearing.remove(machine, led.rollout, "c/c", 20)
+    led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
+    for now, speakers in ((21, "ab"), (22, "abc")):
+        assert led.at(now, speakers) == "paused"
+        assert [*led.rollout.progress.members] == [f"c/{one}" for one in speakers]
+
+
+def test_a_change_that_nobody_tries_is_not_promoted() -> None:
+    """16.12: its only gateway has ended."""
+    led = Led(promote_after=10)
+    led.at(1, "b", leaving=True)
+    assert [led.at(5, "ac"), led.at(20, "ac")] == ["paused", "paused"]
+
+
+def test_the_time_before_stands_for_the_old_rules() -> None:
+    """16.13: once nobody has them. Errors of clients are not the rules' fault."""
+    history, step = TrafficHistory(), TrafficCounts()
+    for status in (200, 500):
+        step.count("shop", "host", status, 0.1)
+        step.count("blog", "host", status, 0.1)
+    for status, why in ((404, Reason.NO_ROUTE), (401, Reason.UNAUTHORIZED)):
+        step.count("shop", "", status, 0.1, answered=False)
+        step.fail("shop", why)
+    for _ in range(70):
+        list(history.add(step, 0, 0))
+    before = history.wrong({"shop"}, 60, MISROUTED)
+    assert before == (240, 120)
+    assert Led().at(1, "b", new=(200, 100), before=before) == "paused"
+    assert Led().at(1, "b", new=(200, 100), old=(200, 0), before=before) == "rolling_back"

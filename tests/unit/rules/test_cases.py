@@ -1,0 +1,76 @@
+"""The rules of an app on the case files: what is refused, and where requests go."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from smartgw.proxy.app_rules import read
+from smartgw.rules.document import RulesRefused
+from smartgw.rules.shadows import hidden_routes
+from smartgw.rules.table import FoundRoute, RouteTable
+from smartgw.rules.weights import upstreams_of
+from tests.support.paths import DATA_DIR
+
+CASES = DATA_DIR / "routes"
+
+
+def lines(name: str) -> list[dict[str, Any]]:
+    """Return the cases of a file."""
+    return [json.loads(line) for line in (CASES / name).read_text().splitlines()]
+
+
+def test_requests_get_their_route() -> None:
+    """15.3 to 15.7: each request gets its route, or the reason why it has none."""
+    texts = json.loads((CASES / "tables.json").read_text())
+    tables = {
+        name: RouteTable("shop", read({k: v for k, v in table.items() if k != "app_id"}))
+        for name, table in texts.items()
+        if table["routes"]
+    }
+    wrong = []
+    for case in lines("requests.jsonl"):
+        if case["table"] not in tables:
+            continue
+        found = tables[case["table"]].find(
+            case["method"].encode(),
+            case["host"].lower().partition(":")[0].removesuffix(".").encode(),
+            case.get("sni", "").encode(),
+            case["target"].encode(),
+            [f"{name}: {value}".encode() for name, value in case.get("headers", ())],
+        )
+        if isinstance(found, FoundRoute):
+            got = {"route": found.route.name}
+        else:
+            allow = {"allow": b", ".join(found.allow).decode()} if found.allow else {}
+            got = {"reason": found.reason.value, **allow}
+        expected = case["expect"]
+        if got != {
+            name: expected[name] for name in ("route", "reason", "allow") if name in expected
+        }:
+            wrong.append((case, got))
+    assert wrong == []
+
+
+@pytest.mark.parametrize("case", lines("writes.jsonl"), ids=lambda case: case["at"] or "accepted")
+def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
+    """15.8: a fault has its pointer and a remedy; a route that another hides is told."""
+    if case["at"] is None:
+        assert hidden_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
+        return
+    with pytest.raises(RulesRefused) as refused:
+        read(case["rules"])
+    for fault in refused.value.faults:
+        assert fault.pointer.startswith(case["at"])
+        assert fault.message
+
+
+def test_callers_get_their_upstream() -> None:
+    """15.12: the weights and the caller alone decide, so that all gateways agree."""
+    for case in lines("splits.jsonl"):
+        weights = list(case["to"].items())
+        order = upstreams_of(weights, case["app_id"], case["route"], case["caller"])
+        assert order[0] == case["upstream"]
+        assert sorted(order) == sorted(name for name, weight in weights if weight)

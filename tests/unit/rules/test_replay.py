@@ -1,0 +1,50 @@
+"""replay.py: which route a request of the access log would get under other rules."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+
+from smartgw.errors import Reason
+from smartgw.proxy.app_rules import read
+from smartgw.rules.document import RulesRefused
+from smartgw.rules.replay import outcomes, past_outcome
+from smartgw.rules.table import FoundRoute, RouteTable
+from tests.support.rule_strategies import REQUESTS, ROUTES
+
+
+@given(ROUTES, REQUESTS)
+def test_the_real_route_is_among_those_told(
+    routes: list[dict[str, Any]], asked: dict[str, Any]
+) -> None:
+    """15.8: a log has no headers and no text of queries, so several routes may be possible."""
+    named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
+    try:
+        table = RouteTable("shop", read({"routes": named}))
+    except RulesRefused:
+        return  # the same match twice
+    path, mark, _ = asked["target"].partition("?")
+    line = {
+        "method": asked["method"],
+        "hostname": asked["host"],
+        "target": path + mark,
+        "user_agent": None,
+    }
+    found = table.find(
+        *(asked["method"].encode(), asked["host"].encode(), b"", asked["target"].encode()),
+        [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
+    )
+    real = found.route.name if isinstance(found, FoundRoute) else found.reason.value
+    told = outcomes(table, line)
+    assert real in told or real == Reason.NO_METHOD
+    if not asked["headers"] and not mark:
+        assert told[-1] == real
+
+
+def test_what_was_refused_before_its_route_is_left_out() -> None:
+    """15.8: such a request would be refused again."""
+    assert past_outcome({"route": None, "reason": "rate_limited"}) is None
+    assert past_outcome({"route": None, "reason": "no_route"}) == "no_route"
+    assert past_outcome({"route": "api", "reason": "upstream_reset"}) == "api"
+    assert past_outcome({"route": None, "reason": None}) == ""

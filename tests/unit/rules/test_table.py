@@ -1,0 +1,330 @@
+"""table.py: the route of a request, beside a twin that tries every match by itself."""
+
+from __future__ import annotations
+
+import random
+import re
+from dataclasses import replace
+from functools import cmp_to_key
+from itertools import product
+from typing import Any
+from urllib.parse import unquote_to_bytes
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.errors import Reason
+from smartgw.proxy import app_rules
+from smartgw.proxy.app_rules import read
+from smartgw.routing.policy import AppPolicy
+from smartgw.routing.table import AppUpdate
+from smartgw.rules.document import RulesRefused
+from smartgw.rules.paths import decoded
+from smartgw.rules.table import FoundRoute, Missing, RouteTable
+from tests.e2e.drills import lax_paths
+from tests.support.rule_strategies import REQUESTS, ROUTES
+
+
+def some(*values: Any) -> st.SearchStrategy[Any]:
+    """Return one of these values, or nothing."""
+    return st.sampled_from(values)
+
+
+Row = tuple[dict[str, Any], int, dict[str, Any], str]
+
+
+def fits(match: dict[str, Any], host: str, asked: dict[str, Any]) -> bool:
+    """Judge one match as 15.3 is written, with regular expressions. The method does not count."""
+    path, _, query = asked["target"].partition("?")
+    segments = [unquote_to_bytes(part).decode() for part in path[1:].split("/")]
+    kind = "path" if "path" in match else "prefix"
+    pattern = match[kind][1:].split("/")
+    if kind == "prefix" and not pattern[-1]:
+        pattern.pop()
+    if len(pattern) != len(segments) if kind == "path" else len(pattern) > len(segments):
+        return False
+    for written, segment in zip(pattern, segments, strict=False):
+        if not re.fullmatch(re.sub(r"\{.\}", ".+", written), segment, re.DOTALL):
+            return False
+    if host and not re.fullmatch(host.replace(".", r"\.").replace("*", ".+"), asked["host"]):
+        return False
+    pairs = dict(pair.split("=") for pair in query.split("&") if pair)
+    for wanted, given_ in (
+        (match.get("headers", {}), asked["headers"]),
+        (match.get("query", {}), pairs),
+    ):
+        for name, value in wanted.items():
+            if (value is None) != (name not in given_):
+                return False
+            if value is not None and not re.fullmatch(value.replace("*", ".*"), given_[name]):
+                return False
+    return True
+
+
+def before(one: Row, other: Row) -> int:
+    """Compare two matches that fit the same request, as 15.5 is written."""
+    if one[0]["priority"] != other[0]["priority"]:
+        return int(other[0]["priority"] - one[0]["priority"])
+    for mine, its in zip(ranks(one[2]), ranks(other[2]), strict=False):
+        if mine != its:
+            return mine - its
+    for rank in (
+        lambda row: 1_000 if not row[3] else 500 - len(row[3]) if "*" in row[3] else 0,
+        lambda row: -len(row[2].get("headers", ())),
+        lambda row: -len(row[2].get("query", ())),
+        lambda row: "methods" not in row[2],
+        lambda row: row[1],
+    ):
+        if rank(one) != rank(other):
+            return int(rank(one) - rank(other))
+    return 0
+
+
+def ranks(match: dict[str, Any]) -> list[int]:
+    """Return a number for each segment: written out, before a variable, before the end."""
+    kind = "path" if "path" in match else "prefix"
+    parts = match[kind][1:].split("/")
+    if kind == "prefix" and not parts[-1]:
+        parts.pop()
+    found = [100 - len(re.sub(r"\{.\}", "", part)) if "{" in part else 0 for part in parts]
+    return [*found, 200 if kind == "path" else 300]
+
+
+def naive(
+    routes: list[dict[str, Any]], asked: dict[str, Any]
+) -> tuple[Row | None, tuple[str, ...]]:
+    """Try every match of every route. Return the one that wins, or the methods that would fit."""
+    fitting: list[Row] = []
+    for number, route in enumerate(routes):
+        for match in route["match"]:
+            for host in match.get("hosts", [""]):
+                if fits(match, host, asked):
+                    fitting.append((route, number, match, host))
+    allowed: set[str] = set()
+    taken = []
+    for row in fitting:
+        methods = set(row[2].get("methods", ()))
+        methods |= {"HEAD"} if "GET" in methods else set()
+        allowed |= methods
+        if not methods or asked["method"] in methods:
+            taken.append(row)
+    if taken:
+        return min(taken, key=cmp_to_key(before)), ()
+    return None, tuple(sorted(allowed))
+
+
+def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[str, ...]]:
+    """Return the name of the route that the table finds, or the methods that would have one."""
+    result = table.find(
+        *(asked["method"].encode(), asked["host"].encode(), b"", asked["target"].encode()),
+        [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
+    )
+    if isinstance(result, FoundRoute):
+        return result.route.name, ()
+    return None, tuple(method.decode() for method in result.allow)
+
+
+@given(ROUTES, st.lists(REQUESTS, min_size=10, max_size=10), st.randoms())
+def test_the_table_agrees_with_a_twin(
+    routes: list[dict[str, Any]], requests: list[dict[str, Any]], chance: random.Random
+) -> None:
+    """15.3 to 15.6: the index finds what trying every match finds. In another order it finds the
+    same, unless two matches rank alike.
+    """
+    named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
+    orders = named, chance.sample(named, len(named))
+    try:
+        tables = [RouteTable("shop", read({"routes": order})) for order in orders]
+    except RulesRefused:
+        return  # the same match twice
+    for asked in requests:
+        winners = []
+        for order, table in zip(orders, tables, strict=True):
+            row, allow = naive(order, asked)
+            assert found(table, asked) == (row and row[0]["name"], allow)
+            winners += [(row[0], 0, row[2], row[3])] if row else []
+        if winners and winners[0][0] is not winners[1][0]:
+            assert before(winners[0], winners[1]) == 0
+
+
+GUARDED_TABLE = RouteTable("shop", read(lax_paths.RULES))
+
+
+def test_no_spelling_is_a_way_around_a_guard() -> None:
+    """15.7: what a lax host takes for a guarded path has the guard, or is refused."""
+    chance = random.Random(7)
+    guarded = 0
+    for _ in range(2_000):
+        path = lax_paths.spelt(chance.choice(lax_paths.GUARDED), chance).encode()
+        found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path, [])
+        if lax_paths.is_guarded(path):
+            guarded += 1
+            assert found == Missing(Reason.AMBIGUOUS_PATH) or (
+                isinstance(found, FoundRoute) and found.route.plugins
+            ), path
+    assert guarded > 1_000
+
+
+def test_plain_paths_pass() -> None:
+    """15.7: what no host could take for a guarded path is served."""
+    chance = random.Random(7)
+    for _ in range(500):
+        path = lax_paths.plain(chance).encode()
+        found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path, [])
+        assert isinstance(found, FoundRoute), path
+
+
+def test_a_path_with_too_many_readings_is_refused() -> None:
+    """15.7: how long a path is looked at has a bound."""
+    path = "/%" + "25" * 1_000 + "41"
+    found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path.encode(), [])
+    assert found == Missing(Reason.AMBIGUOUS_PATH)
+
+
+def test_a_literal_path_with_dots_is_not_rewritten() -> None:
+    """15.7: hosts that read paths literally get dot segments, unless the path is changed."""
+    routes = [
+        {"name": "plain", "match": [{"prefix": "/a"}]},
+        {"name": "strip", "match": [{"prefix": "/b"}], "strip_path": True},
+    ]
+    table = RouteTable("shop", read({"routes": routes, "literal_paths": True}))
+    assert isinstance(table.find(b"GET", b"x", b"", b"/a/../c", []), FoundRoute)
+    assert table.find(b"GET", b"x", b"", b"/b/../c", []) == Missing(Reason.AMBIGUOUS_PATH)
+    assert isinstance(table.find(b"GET", b"x", b"", b"/b/c", []), FoundRoute)
+
+
+def test_a_request_with_too_many_values_is_refused() -> None:
+    """15.15: no request is compared with texts for so long that others wait."""
+    routes = [{"name": f"r{n}", "match": [{"cookies": {"id": f"*{n}-*"}}]} for n in range(1_000)]
+    table = RouteTable("shop", read({"routes": routes}))
+    few, many = (b"Cookie: " + b"; ".join(b"id=%d" % n for n in range(n)) for n in (20, 1_000))
+    assert table.find(b"GET", b"x", b"", b"/", [few]) == Missing(Reason.NO_ROUTE)
+    assert table.find(b"GET", b"x", b"", b"/", [many]) == Missing(Reason.HEAD_TOO_LARGE)
+
+
+def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    """15.7: their guards are not known. An error of ours must not hold up other apps either."""
+    update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
+    tables = [app_rules.ruled(replace(update, rules=rules)).policy.rules for rules in (b"", b"{}")]
+    monkeypatch.setattr(app_rules, "read", lambda _: 1 // 0)
+    tables.append(app_rules.ruled(update).policy.rules)
+    assert [table and table.readable for table in tables] == [False, True, False]
+
+
+def test_a_header_counts_as_apps_read_it() -> None:
+    """15.3: nobody gets around a route by `X_Staff`, which CGI and WSGI cannot tell apart."""
+    staff = {
+        "name": "staff",
+        "match": [{"headers": {"X-Staff": "1"}}],
+        "plugins": [lax_paths.GUARD],
+    }
+    table = RouteTable("shop", read({"routes": [staff, {"name": "all"}]}))
+    for name in (b"x-staff", b"X_Staff"):
+        found = table.find(b"GET", b"x", b"", b"/", [name + b": 1"])
+        assert isinstance(found, FoundRoute)
+        assert found.route.name == "staff"
+
+
+def test_faults_name_what_to_write() -> None:
+    """15.8: what people get wrong most often has one fault, with a remedy that works."""
+    for route, pointer, remedy in (
+        ({"path": "/a"}, "path", 'write match: [{"path": ...}]'),
+        ({"match": {"path": "/a"}}, "match", 'write [{"path": "/a"}]'),
+        ({"match": [{"path": ["/a"]}]}, "match/0/path", "write a text"),
+        ({"match": [{"query": "a=1"}]}, "match/0/query", "write {"),
+        ({"to": ["hosts"]}, "to", "write an upstream"),
+        ({"to": {"hosts": "95 %"}}, "to/hosts", "write a number"),
+    ):
+        with pytest.raises(RulesRefused) as refused:
+            read({"routes": [{"name": "a", **route}]})
+        (fault,) = refused.value.faults
+        assert fault.pointer == f"/routes/0/{pointer}"
+        assert remedy in fault.message
+
+
+def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
+    """Return a table with a guard for one match, and none for all other requests."""
+    closed = {"name": "closed", "match": [match], "plugins": [lax_paths.GUARD]}
+    return RouteTable("shop", read({"routes": [closed, {"name": "all"}], **more}))
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        b"/users/a%2Fb\\admin",  # Node's URL parser splits at a backslash, and decodes later
+        b"/users/a%5Cb\\admin",
+        b"/users/a%5Cb%2Fadmin",  # WSGI decodes first, and keeps backslashes
+        b"/users/%3Ba/admin;x",  # servlets cut first, and decode later
+        b"/users/a/admin\xa0",  # a space in Latin-1, for Python's http.server
+        b"/users/a/admin\x85",
+        b"/users/a/adm%C4%B1n",  # its capitals are ADMIN
+    ],
+)
+def test_a_host_may_be_lax_in_one_way_only(path: bytes) -> None:
+    """15.7: all lax steps together lead past the guarded pattern, but one alone leads to it."""
+    table = guarding({"path": "/users/{id}/admin"})
+    assert table.find(b"GET", b"x", b"", path, []) == Missing(Reason.AMBIGUOUS_PATH)
+
+
+@pytest.mark.parametrize("literal", [False, True])
+def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
+    """15.7: Flask, Django and aiohttp take `post` for POST."""
+    table = guarding({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
+    for path in (b"/a",) if literal else (b"/a", b"/A"):
+        assert table.find(b"Post", b"x", b"", path, []) == Missing(Reason.BAD_REQUEST)
+    assert isinstance(table.find(b"post", b"x", b"", b"/b", []), FoundRoute)
+    assert isinstance(table.find(b"get", b"x", b"", b"/a", []), FoundRoute)
+
+
+def test_a_long_value_counts_as_many() -> None:
+    """15.15: each text with `*` searches all of it."""
+    routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
+    table = RouteTable("shop", read({"routes": routes}))
+    for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEAD_TOO_LARGE)):
+        assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == Missing(reason)
+
+
+def test_many_patterns_and_many_readings_do_not_multiply() -> None:
+    """15.15: else the rules of one app would hold all others up for seconds."""
+    paths = ["/".join(parts) for parts in product(*(("a", f"{{v{n}}}") for n in range(9)))]
+    routes = [{"name": f"r{n}", "match": [{"prefix": f"/{path}"}]} for n, path in enumerate(paths)]
+    closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
+    table = RouteTable("shop", read({"routes": [*routes, closed]}))
+    assert isinstance(table.find(b"GET", b"x", b"", b"/a" * 9 + b"/%41", []), FoundRoute)
+    many = b"/a" * 9 + b"/%" + b"25" * 50
+    assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEAD_TOO_LARGE)
+
+
+def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
+    """15.15: a long path, query and User-Agent and many cookies are ordinary."""
+    kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
+    routes = [
+        {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n};*"}} for kind, name in kinds]}
+        for n in range(999)
+    ]
+    closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
+    table = RouteTable("shop", read({"routes": [*routes, closed]}))
+    target = b"/Wiki/" + b"%D0%96" * 100 + b"/?q=" + b"%D0%96" * 100 + b"&page=1" * 30
+    cookies = b"Cookie: " + b"; ".join(b"c%d=%060d" % (n, n) for n in range(60))
+    agent = b"User-Agent: " + b"Mozilla/5.0 (X11; Linux x86_64) Chrome/141.0.7390.54 " * 4
+    for more, name in ((b"", "closed"), (b"Robot/998;", "r998")):
+        found = table.find(b"GET", b"x", b"", target, [agent + more, cookies])
+        assert isinstance(found, FoundRoute)
+        assert found.route.name == name
+
+
+@pytest.mark.parametrize("count", [20, 40, 1_000])
+def test_a_long_cookie_is_searched_for_many_texts(count: int) -> None:
+    """15.15: 8 KB of cookies are ordinary too."""
+    matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
+    routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
+    line = b"Cookie: tenant=t%d; s=%b" % (count - 1, b"session-" * 1_000)
+    found = RouteTable("shop", read({"routes": routes})).find(b"GET", b"x", b"", b"/", [line])
+    assert isinstance(found, FoundRoute)
+
+
+def test_escapes_are_decoded_as_urllib_does() -> None:
+    """15.4: broken ones too."""
+    for parts in product((b"", b"%", b"2", b"5", b"f", b"F", b"g"), repeat=5):
+        assert decoded(b"".join(parts)) == unquote_to_bytes(b"".join(parts))

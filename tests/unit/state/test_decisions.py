@@ -1,0 +1,217 @@
+"""The copy of the state on disk: what is written is read back, and nothing else is read."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smartgw.bundles.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
+from smartgw.bundles.signed import FileFault, SnapshotRefused
+from smartgw.state import last_desired
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.last_desired import EARLIER, LastDesired, bundle_of, read
+from smartgw.state.records import VERSION, Record, app_key, encode, key_of, register
+from smartgw_hosts.protocol.enrolment import Enrolment
+from tests.support.gateway import identity_of, seed_file
+from tests.support.paths import DATA_DIR
+
+OURS = identity_of("the cluster")
+RECORDS: list[Record] = [
+    register(app_id="shop", hostnames=["www.example.com"], origins=["https://a.example"]),
+    register(app_id="tön", label="store", state="suspended", limit=9, labels={"a": "b c"}),
+    Enrolment("h1", OURS.public_key, "c1", ("shop", "s *"), 1_900_000_000.25),
+]
+VALUES = {
+    **{key_of(record): encode(record) for record in RECORDS},
+    app_key("newer"): b'{"v": %d,\n "more": " "}' % (VERSION + 1),
+    app_key("broken"): b"\xff\n\x00 ~",
+    "zones.x": b"",
+}
+
+
+def state(values: dict[str, bytes]) -> Desired:
+    """What comes of a bucket with these values."""
+    draft = Draft(Desired())
+    for revision, (key, value) in enumerate(values.items(), 3):
+        draft.take(KeyValueEntry(key, value, revision, 1_800_000_000.123456 + revision))
+    return draft.done(len(values) + 9, "2026-01-01T00:00:00.123456789Z")[0]
+
+
+STATE = replace(state(VALUES), lift=100)
+SCOPE = BundleScope("c1", "gw-1", ALL_TENANTS)
+DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, OURS)
+
+
+def fault(data: bytes, seen: int = 0) -> FileFault:
+    with pytest.raises(SnapshotRefused) as refused:
+        read(data, b"", HighestSeen(seen), "c1", OURS.public_key)
+    assert str(refused.value).isprintable()
+    return refused.value.fault
+
+
+def facts(one: Desired) -> object:
+    """All of a state that must outlive a restart."""
+    numbers = one.digest, one.revision, one.generation, one.bucket, one.skipped, one.newer
+    return dict(one.records.items()), dict(one.claims.items()), numbers
+
+
+class Disk:
+    """A folder, and a state that changes."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.desired = folder, STATE
+        self.kept = self.process()
+
+    def process(self) -> LastDesired:
+        seed = seed_file(self.folder / "cluster.seed", "the cluster")
+        return LastDesired(self.folder, SCOPE, seed, lambda: self.desired)
+
+    def change(self, key: str, value: bytes | None) -> None:
+        draft, revision = Draft(self.desired), self.desired.revision + 1
+        draft.take(KeyValueEntry(key, value, revision, 5.0))
+        self.desired = draft.done(revision, self.desired.bucket)[0]
+        self.kept.keep(1_800_000_001.0)
+
+    def restarted(self) -> object:
+        process = self.process()
+        found = process.read()
+        return process.folder.refused if found is None else facts(found.desired)
+
+    @property
+    def changes(self) -> Path:
+        (path,) = self.folder.glob("desired.changes-*")
+        return path
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Disk:
+    made = Disk(tmp_path)
+    made.kept.keep(1_800_000_000.5)
+    return made
+
+
+def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
+    """16.8: a restart finds each change, with revisions and unreadable records."""
+    assert disk.restarted() == facts(STATE)
+    for key, value in (
+        (app_key("new"), encode(register(app_id="new")).replace(b",", b", ")),
+        (app_key("shop"), None),
+        ("probers.c1.x", b"\n"),
+    ):
+        disk.change(key, value)
+        assert disk.restarted() == facts(disk.desired)
+    assert (disk.folder / "desired").read_bytes() == DATA
+    disk.kept.make()(1_800_000_002.0)
+    bundle = read_bundle((disk.folder / "desired").read_bytes(), [OURS.public_key])
+    assert bundle.head.version == disk.desired.version
+    assert disk.restarted() == facts(disk.desired)
+
+
+def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
+    monkeypatch.setattr(last_desired, "_LEAST_ROOM", 0)
+    disk.kept.make()(1.0)
+    for limit in range(1, 20):
+        disk.change(app_key("shop"), encode(register(app_id="shop", limit=limit)))
+        assert disk.changes.stat().st_size < 3 * len(DATA)
+    assert disk.restarted() == facts(disk.desired)
+
+
+def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> None:
+    """16.8: half of a change is never served."""
+    before = disk.changes.stat().st_size
+    disk.change(app_key("shop"), None)
+    data = disk.changes.read_bytes()
+    for length in range(before, len(data), 7):
+        disk.changes.write_bytes(data[:length])
+        assert disk.restarted() == facts(STATE)
+
+
+def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
+    """16.8: acknowledged changes do not vanish silently."""
+    for name in ("first", "second"):
+        disk.change(app_key(name), encode(register(app_id=name)))
+    disk.changes.write_bytes(disk.changes.read_bytes().replace(b'"first"', b'"frost"'))
+    assert disk.restarted() is FileFault.BAD_SIGNATURE
+
+
+def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
+    """16.6: a generation below the highest seen here."""
+    disk.change(app_key("shop"), None)
+    disk.kept.make()(1.0)
+    (disk.folder / "desired").write_bytes(DATA)
+    assert disk.restarted() is FileFault.ROLLED_BACK
+
+
+def test_a_bundle_alone_is_enough() -> None:
+    """16.8: an exported bundle starts a gateway."""
+    found = read(DATA, b"", HighestSeen(), "c1", OURS.public_key).desired
+    assert (found.version, found.generation) == (STATE.version, STATE.generation)
+
+
+def test_the_file_of_the_version_before_is_read(tmp_path: Path) -> None:
+    """11.2: an upgraded gateway starts without the bus. That version counted its writes."""
+    earlier = DATA_DIR / "bundles/desired-before-bundles"
+    (tmp_path / "desired").write_bytes(earlier.read_bytes())
+    (tmp_path / "desired.generation").write_text("700\n")
+    assert Disk(tmp_path).restarted() == facts(replace(STATE, lift=0))
+
+
+async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
+    """16.4: no ACK without the disk. The process before a handover is awaited."""
+    successor = disk.process()
+    successor.start(lambda: True)
+    waiting = asyncio.create_task(successor.on_disk())
+    await asyncio.sleep(0.05)
+    assert not waiting.done()
+    await disk.kept.stop()
+    await waiting
+    disk.changes.unlink()
+    disk.desired = replace(STATE, revision=99)
+    with pytest.raises(OSError, match="cannot be kept"):
+        await successor.on_disk()
+    await successor.on_disk()
+    assert disk.restarted() == facts(disk.desired)
+    await successor.stop()
+
+
+def test_a_damaged_file_is_never_served() -> None:
+    """11.2: cut or altered at every byte."""
+    for index in range(len(DATA)):
+        assert fault(DATA[:index]) is FileFault.TRUNCATED
+        data = bytearray(DATA)
+        data[index] ^= 1 << index % 8
+        assert fault(bytes(data)) in FileFault
+
+
+@pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
+def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
+    """16.6: by a part of the state, the closed apps of other tenants would be open."""
+    assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileFault.FOREIGN_SCOPE
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"[]\n",
+        b"{}\n",
+        b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":-1}\n',
+        b'{"cluster":"c1","generation":1,"time":1,"bucket":1,"revision":1}\n',
+        *(
+            b'{"cluster":"c1","generation":1,"time":1,"bucket":"b","revision":1}\n%b\n' % line
+            for line in (b"", b"a 1 1", b"a 1 1 1", b"a x 1 1 {}", b"a 1 x 1 {}", b"a 1 1 z {}")
+        ),
+    ],
+)
+def test_signed_but_of_other_rules(body: bytes) -> None:
+    """11.2: What our key signed but no version of ours can mean is refused, never a crash."""
+    assert fault(EARLIER.seal(body, OURS)) is FileFault.MALFORMED
+
+
+@given(st.binary(max_size=300))
+def test_any_bytes_are_refused(data: bytes) -> None:
+    """11.2: Whatever stands in the file, it is refused for a reason."""
+    assert fault(data) in FileFault

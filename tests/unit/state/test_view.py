@@ -1,0 +1,31 @@
+"""When changes of the bucket come into force (smartgw/state/view.py)."""
+
+import asyncio
+
+from smartgw.state.desired import KeyValueEntry
+from smartgw.state.records import encode, key_of, register
+from smartgw.state.view import GATHER, StateCache
+from tests.e2e.drills.fast_clock import FastClock
+
+
+def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
+    """7.5: changes are gathered for a moment, but for one whose writer waits already."""
+    clock = FastClock()
+    app = register(app_id="shop")
+    entry = KeyValueEntry(key_of(app), encode(app), 1, 0.0)
+
+    async def write(*, awaited: bool) -> float:
+        cache = StateCache(lambda *_: None, lambda: None, lambda: False)
+        began = clock.now
+        if awaited:
+            clock.call_soon(lambda: cache.take(entry, swept=False))
+            await cache.in_force(1, 60.0)
+        else:
+            cache.take(entry, swept=False)
+            while cache.desired.app("shop") is None:  # noqa: ASYNC110 - it has no event
+                await asyncio.sleep(GATHER / 10)
+        return clock.now - began
+
+    assert clock.run_until_complete(write(awaited=True)) < GATHER / 2
+    assert clock.run_until_complete(write(awaited=False)) >= GATHER
+    clock.close()

@@ -1,0 +1,218 @@
+"""A year of a signed zone on a fast clock, with the gateway's real steps and store (8.9, 8.10).
+
+The parent, a secondary and the resolvers are models. Resolvers keep all that they could have seen
+for its whole TTL, in any combination.
+"""
+
+import itertools
+import math
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from smartgw.state.vault import make_vault
+from smartgw.zones.keys import ZoneKeys
+from smartgw.zones.survey import Answers, ZoneSurvey
+from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dnssec.signed_zone import CDS, SignedZone
+from smartgw_dns.dnssec.signing import DAY, WEEK, UnsafeStep
+from smartgw_dns.zones.edits import edit
+from smartgw_dns.zones.records import read_rrset
+from smartgw_dns.zones.zone import Zone
+from tests.support.api.zone_stores import with_vault, with_zones
+from tests.support.dns.zones import ORIGIN, zone
+
+TICK, TTL, DS_TTL = DAY // 4, 2 * DAY, 3 * DAY
+
+
+class World(ZoneSurvey):
+    """The parent acts on CDS after `delay` seconds, and its second server a day later."""
+
+    def __init__(self, settings: Any) -> None:
+        _, self.dns = with_zones(settings)
+        assert self.dns.store is not None
+        self.store = self.dns.store
+        self.now = 1_800_000_000
+        self.keys = ZoneKeys(
+            self.store, self, self.dns.aside, make_vault(settings), dict, lambda: self.now
+        )
+        self.delay: float = DAY
+        self.cut_off = self.silent = False
+        self.bogus = 0
+        self.refusals = Counter[str]()
+        self.copy, self._refreshed = zone(f"www {TTL} A 192.0.2.1\n"), self.now
+        self._wishes: dict[int, tuple[bytes, ...]] = {}
+        self._cached_ds: dict[tuple[bytes, ...], int] = {}
+        self._cached_zones: dict[tuple[frozenset[int], int, int], int] = {}
+
+    @property
+    def served(self) -> Zone:
+        return next(iter(self.dns.zones.catalog))
+
+    @property
+    def state(self) -> str:
+        signing = self.keys.signing(ORIGIN)
+        return signing.state if signing else "unsigned"
+
+    def _ds(self, later: int) -> tuple[bytes, ...]:
+        done = [ds for at, ds in self._wishes.items() if at + self.delay + later <= self.now]
+        return done[-1] if done else ()
+
+    async def parent(self, origin: bytes) -> Answers:
+        first, second = (DnsAnswer(ds=self._ds(later), ds_ttl=DS_TTL) for later in (0, DAY))
+        return {"a": first, "b": DnsAnswer("timeout") if self.silent else second}
+
+    async def serials(self, zone: Zone) -> tuple[Answers, Answers]:
+        return {"secondary": DnsAnswer(serial=self.copy.serial)}, {}
+
+    async def live(self, days: float, *, forgetting: bool = False) -> None:
+        for _ in range(math.ceil(days * DAY / TICK)):
+            await self.keys.step(ORIGIN)
+            if not self.cut_off:
+                self._refreshed = self.now
+                if self.served.serial > self.copy.serial:
+                    self.copy = self.served
+            cds = self.served.apex.get(CDS)
+            if cds is not None and not forgetting:
+                wish = tuple(filter(any, cds.rdatas))
+                if [wish] != [*self._wishes.values()][-1:]:
+                    self._wishes[self.now] = wish
+            self._resolve()
+            self.now += TICK
+
+    def _resolve(self) -> None:
+        now = self.now
+        for later in (0, DAY):
+            self._cached_ds[self._ds(later)] = now + TICK + DS_TTL
+        answering = [self.copy] if now < self._refreshed + self.copy.expire else []
+        for version in (self.served, *answering):
+            self._cached_zones[_signatures(version)] = now + TICK + TTL
+        zones = [one for one, until in self._cached_zones.items() if until > now]
+        anchors = [
+            int.from_bytes(ds[0][:2]) for ds, at in self._cached_ds.items() if ds and at > now
+        ]
+        for tag, (keys, *_), (signers, begin, end) in itertools.product(anchors, zones, zones):
+            self.bogus += not (tag in keys and keys & signers and begin <= now <= end - TICK)
+
+    async def attempt(self, action: str, *, force: bool = False) -> bool:
+        try:
+            await getattr(self.keys, action)(ORIGIN, force=force)
+        except UnsafeStep as refused:
+            self.refusals[refused.reason] += 1
+            return False
+        return True
+
+    async def anchor(self) -> None:
+        assert await self.attempt("sign")
+        await self.live(12)
+        assert self.state == "anchored"
+
+
+def _signatures(version: Zone) -> tuple[frozenset[int], int, int]:
+    """Key tags, inception and expiration, as the signatures on the wire have them."""
+    if not isinstance(version, SignedZone):
+        return frozenset(), 0, 0
+    rdatas = version.signatures(ORIGIN, version.soa).rdatas
+    tags = frozenset(int.from_bytes(rdata[16:18]) for rdata in rdatas)
+    return tags, int.from_bytes(rdatas[0][12:16]), int.from_bytes(rdatas[0][8:12])
+
+
+@pytest.fixture
+async def world(tmp_path: Any) -> AsyncIterator[World]:
+    made = World(with_vault(tmp_path))
+    await made.dns.release()  # its own upkeep would follow the real clock
+    await made.store.put(None, made.copy)
+    await made.live(1)
+    yield made
+    await made.dns.stop()
+
+
+@pytest.mark.parametrize(("delay", "forgets"), [(DAY, 0), (WEEK, 0), (DAY, 70)])
+async def test_a_year_has_no_bogus_answer(world: World, delay: int, forgets: int) -> None:
+    """8.10: sign, roll twice and unsign, while an impatient operator tries each unsafe step."""
+    world.delay, end = delay, world.now + 365 * DAY
+    for action in ("sign", "roll", "roll"):
+        assert await world.attempt(action)
+        await world.live(3 + forgets, forgetting=True)
+        while world.state != "anchored":
+            assert not await world.attempt("unsign")
+            assert action == "sign" or not await world.attempt("roll")
+            assert world.now < end
+            await world.live(0.25)
+    await world.keys.withdraw(ORIGIN)
+    await world.live(forgets, forgetting=True)
+    while not await world.attempt("unsign"):
+        assert world.now < end
+        await world.live(0.25)
+    await world.live((end - world.now) / DAY)
+    assert (world.bogus, world.keys.signing(ORIGIN)) == (0, None)
+    assert world.refusals.keys() == {"ds_expected", "ds_present", "rolling"}
+
+
+@pytest.mark.parametrize("action", ["sign", "roll", "unsign"])
+async def test_force_skips_a_wait_that_was_needed(world: World, action: str) -> None:
+    """8.10: the model finds the bogus answers that each wait prevents."""
+    if action != "sign":
+        await world.anchor()
+        await world.attempt("roll")
+    assert await world.attempt(action, force=True)
+    await world.live(3)
+    assert world.bogus
+
+
+async def test_a_renewal_raises_the_serial(world: World) -> None:
+    """8.9: else signatures end at secondaries (PowerDNS issue 12505)."""
+    await world.anchor()
+    serial = world.copy.serial
+    await world.live(70)
+    assert (world.copy.serial, world.bogus) == (serial + 10, 0)
+
+
+async def test_a_rollover_waits_for_the_old_ds(world: World) -> None:
+    """8.10: at each server of the parent, and then for its TTL (PowerDNS issue 11865)."""
+    await world.anchor()
+    await world.attempt("roll")
+    states = []
+    for world.silent, days in ((True, 20), (False, DS_TTL // DAY), (False, 1)):
+        await world.live(days)
+        states.append(world.state)
+    assert (states, world.bogus) == (["rolling", "rolling", "anchored"], 0)
+
+
+async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: World) -> None:
+    """8.10: however long it stays (dnscontrol issue 2055)."""
+    await world.anchor()
+    await world.keys.withdraw(ORIGIN)
+    await world.live(60, forgetting=True)
+    assert not await world.attempt("unsign")
+    await world.live(6)
+    assert (world.state, world.bogus) == ("unsigned", 0)
+
+
+@pytest.mark.parametrize("days", [1, 14, 90])
+async def test_a_secondary_that_is_cut_off_expires_first(world: World, days: int) -> None:
+    """8.9: signatures last longer than any EXPIRE and TTL (DNSViz issue 149)."""
+    await world.anchor()
+    before = world.dns.zones.version(ORIGIN)
+    assert before is not None
+    soa = read_rrset("z.", "SOA", 600, [f"a. b. 1 7200 900 {days * DAY} 60"])
+    await world.store.put(before, edit(before.zone, [soa]))
+    await world.live(2)  # to the end of a week
+    world.cut_off = True
+    await world.attempt("roll")
+    await world.live(days + 30)
+    world.cut_off = False
+    await world.live(9)
+    assert (world.state, world.bogus) == ("anchored", 0)
+
+
+async def test_a_ds_on_its_way_is_waited_for(world: World) -> None:
+    """8.10: a slow parent may publish a DS after the operator has decided against it."""
+    world.delay = WEEK
+    await world.attempt("sign")
+    await world.live(4)
+    await world.keys.withdraw(ORIGIN)
+    await world.live(14)
+    assert (world.state, world.bogus) == ("unsigned", 0)
