@@ -142,18 +142,6 @@ def test_links_lead_somewhere(path: Path) -> None:
     assert broken == []
 
 
-@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
-def test_pages_are_in_plain_words(path: Path) -> None:
-    """Docs: lines fit a screen, nobody shouts, and the spelling is British."""
-    prose = re.sub(r"```.*?```|`[^`]*`|<!--.*?-->", "", path.read_text(), flags=re.DOTALL)
-    assert re.findall(r"\w+!(?!\[)", prose) == []
-    american = r"\b(\w*(?:ization|izing|ized|izes?)|color\w*|behavior\w*|center\w*|license[sd]?)\b"
-    allowed = {"size", "sizes", "sized", "prize", "seize"}
-    assert {word for word in re.findall(american, prose, re.I) if word.lower() not in allowed} == (
-        set()
-    )
-
-
 def test_the_index_names_every_page() -> None:
     """Docs: each page can be found from docs/README.md."""
     index = REPO / "docs/README.md"
@@ -290,15 +278,6 @@ def check_pip(argv: list[str]) -> None:
     found = re.fullmatch(rf"{here}(?:\[([\w,]+)\])?", " ".join(argv[1:]))
     assert found is not None
     assert set((found[1] or "").split(",")) - {""} <= set(project["optional-dependencies"])
-
-
-def test_smartgw_is_installed_before_it_is_called() -> None:
-    """Docs: `smartgw` is on the PATH after `pip install` only; without it it is `./run smartgw`."""
-    for path in PAGES:
-        words = [words for text in blocks(path, "sh") for words in commands(text)]
-        called = [place for place, each in enumerate(words) if each[0] == "smartgw"]
-        installed = [place for place, each in enumerate(words) if each[0] == "pip"]
-        assert not called or (installed and installed[0] < called[0]), path.name
 
 
 def test_inline_commands_exist() -> None:

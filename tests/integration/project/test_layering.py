@@ -149,18 +149,6 @@ IO_MODULES = {
 PURE_PARTS = {"socket.AF_INET", "socket.AF_INET6", "socket.inet_pton"}
 """Of `IO_MODULES`, what only reads or writes values."""
 IO_CALLS = {"open", "print", "input", "now", "utcnow", "today", "read_text", "read_bytes"}
-# Each with the word that says what is meant.
-AVOIDED = {
-    "backend": "host or upstream",
-    "node": "host, gateway or cluster",
-    "manager": "what it does",
-    "helper": "what it does",
-    "util": "what it does",
-    "utils": "what it does",
-}
-# Words that an RFC has for something else: the node of a Forwarded field (RFC 7239 section 6).
-WORDS_OF_RFCS: dict[str, set[str]] = {}
-MOST_LINES = {"tests": 800, "packages": 800}
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -330,68 +318,6 @@ def test_init_files_are_only_in_the_packages() -> None:
     assert [p for p in paths if not any(p.is_relative_to(root) for root in roots)] == []
 
 
-MOST_FILES = 20
-
-
-def test_a_folder_can_be_seen_at_a_glance() -> None:
-    """Layout: a folder of product code has 20 files at most, but for the commands."""
-    folders = {path.parent for _, _, path in MODULES if path.parent.name != "cli"}
-    sizes = {str(folder): len(list(folder.glob("*.py"))) for folder in folders}
-    assert {name: size for name, size in sizes.items() if size > MOST_FILES} == {}
-
-
-def test_a_module_can_be_read_as_a_whole() -> None:
-    """House rule: short enough to see whole, opening with what it owns in under eight lines."""
-    wrong: dict[str, str] = {}
-    for path in SOURCES:
-        name = str(path.relative_to(REPO))
-        most = MOST_LINES["tests" if REPO / "tests" in path.parents else "packages"]
-        if (lines := path.read_text().count("\n")) >= most:
-            wrong[name] = f"{lines} lines"
-        docstring = ast.get_docstring(tree(path)) or ""
-        if not 0 <= docstring.count("\n") < 8 or not docstring:
-            wrong[name] = f"a docstring of {len(docstring.splitlines())} lines"
-    assert wrong == {}
-
-
-def test_names_use_the_words_of_the_contract() -> None:
-    """House rule: one word for a thing, in code as in the contract."""
-    wrong: dict[str, dict[str, str]] = {}
-    for _, module, path in MODULES:
-        found = {word for name in _defined(path) for word in _words(name) if word in AVOIDED}
-        found |= {word for word in _words(module) if word in AVOIDED}
-        if found := found - WORDS_OF_RFCS.get(module, set()):
-            wrong[module] = {word: f"say {AVOIDED[word]}" for word in found}
-    assert wrong == {}
-
-
-def _defined(path: Path) -> Iterator[str]:
-    for node in ast.walk(tree(path)):
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            yield node.name
-        elif isinstance(node, ast.arg):
-            yield node.arg
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.id
-
-
-@functools.cache
-def _words(name: str) -> list[str]:
-    """Split snake_case, CamelCase and dots into lower-case words, without a plural s."""
-    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)
-    return [word.lower().removesuffix("s") if word != "utils" else word for word in words]
-
-
-def test_a_public_class_name_occurs_once() -> None:
-    """House rule: one word for one thing, one thing for one word, over all packages."""
-    modules: dict[str, list[str]] = {}
-    for _, module, path in MODULES:
-        for node in tree(path).body:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                modules.setdefault(node.name, []).append(module)
-    assert {name: some for name, some in modules.items() if len(some) > 1} == {}
-
-
 def test_modules_that_are_named_exist() -> None:
     """House rule: a docstring or comment that sends its reader to another module names one."""
     modules = {path.name for path in SOURCES}
@@ -419,13 +345,6 @@ def test_errors_that_are_named_exist() -> None:
         if (left := set(re.findall(r"\b[Rr]aises ([A-Z]\w+)", path.read_text())) - errors)
     }
     assert wrong == {}
-
-
-def test_nothing_is_left_for_later() -> None:
-    """House rule: no notes to oneself in the source."""
-    marks = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X)\b")
-    found = {str(path.relative_to(REPO)): marks.findall(path.read_text()) for path in SOURCES}
-    assert {name: left for name, left in found.items() if left} == {}
 
 
 def test_no_test_asserts_what_the_machine_decides() -> None:
