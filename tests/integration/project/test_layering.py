@@ -1,8 +1,7 @@
-"""The rules of the layout, checked over the source: who imports whom, and who does I/O.
+"""Structural rules that import-linter cannot express; its contracts are in pyproject.toml.
 
-Four packages; `smartgw` may import the other three, which import neither it nor each other.
-A module is pure, deciding without I/O, clock or chance, unless it is listed in DOES_IO: new
-code starts pure.
+The main rule is purity: a module uses no I/O, clock or randomness unless it is listed in DOES_IO,
+so new code starts out pure.
 """
 
 import ast
@@ -13,6 +12,7 @@ import graphlib
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -26,20 +26,8 @@ PACKAGES = {
     "smartgw_certs": REPO / "certs/smartgw_certs",
     "smartgw": REPO / "smartgw",
 }
-# Beyond the standard library and itself, what each package may import.
-MAY_IMPORT = {
-    "smartgw_hosts": {"nats", "nkeys", "nacl"},
-    "smartgw_dns": {"dns"},
-    "smartgw_certs": {"acme", "josepy", "cryptography"},
-    "smartgw": {
-        *("smartgw_hosts", "smartgw_dns", "smartgw_certs"),
-        *("aiohttp", "cryptography", "hiredis", "idna", "jwt", "nacl", "pydantic", "pydantic_core"),
-        *("ngh2", "uvloop"),
-    },
-}
-# Imported inside a function only, by whoever has it: the light install does not.
-# Or since it is large, and most gateways need none of it.
-MAY_IMPORT_LATE = {
+# Libraries that are optional or slow to load, and so are imported only inside functions.
+LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
     "smartgw.peers.certificate": {"cryptography"},
     "smartgw.admission.store_places": {"redis"},
@@ -47,17 +35,6 @@ MAY_IMPORT_LATE = {
     "smartgw.cli.top": {"textual"},
     "smartgw.domains.public_suffixes": {"publicsuffixlist"},
     "smartgw.plugins.encoders": {"backports", "brotli", "compression"},
-}
-# Imported at once, by a module that is itself imported inside a function only.
-MAY_IMPORT_IN_LATE_MODULES = {
-    "smartgw.cli.top_screen": {"rich", "textual"},
-}
-# Whoever imports these has installed an extra.
-OF_EXTRAS = {
-    "smartgw_hosts.http.http2_roles": {"ngh2"},
-    "smartgw_hosts.http.http2_session": {"ngh2"},
-    "smartgw_hosts.tunnel.connection": {"ngh2"},
-    "smartgw_hosts.tunnel.http2_app": {"ngh2"},
 }
 # Modules, or packages with all in them, that do I/O and decide nothing.
 DOES_IO = {
@@ -227,19 +204,21 @@ def _imported(node: ast.AST) -> set[str]:
     return set()
 
 
-def test_a_package_imports_only_what_it_may() -> None:
-    """Layout: smartgw may import the three others; they import neither it nor each other."""
-    wrong: dict[str, set[str]] = {}
-    for package, module, path in MODULES:
-        roots = {name.partition(".")[0] for name in imports(path)}
-        late = MAY_IMPORT_LATE.get(module, set())
-        may = MAY_IMPORT[package] | late | MAY_IMPORT_IN_LATE_MODULES.get(module, set())
-        may |= OF_EXTRAS.get(module, set())
-        others = roots - set(sys.stdlib_module_names) - {package} - may
-        first = {name for node in tree(path).body for name in _imported(node)}
-        if found := others | (first & late):
-            wrong[module] = found
-    assert wrong == {}
+def test_every_library_is_covered_by_the_import_contract() -> None:
+    """import-linter restricts only the libraries that it is given, so a new one must be listed."""
+    config = tomllib.loads((REPO / "pyproject.toml").read_text())["tool"]["importlinter"]
+    (contract,) = (each for each in config["contracts"] if each["id"] == "libraries")
+    imported = {name.partition(".")[0] for _, _, path in MODULES for name in _named(path)}
+    libraries = imported - sys.stdlib_module_names - PACKAGES.keys()
+    assert libraries <= set(contract["forbidden_modules"])
+
+
+def test_optional_libraries_are_imported_lazily() -> None:
+    """These modules must load on installations that lack the library or never use it."""
+    paths = {module: path for _, module, path in MODULES}
+    for module, libraries in LAZY_IMPORTS.items():
+        at_load = {name for node in tree(paths[module]).body for name in _imported(node)}
+        assert {name.partition(".")[0] for name in at_load} & libraries == set(), module
 
 
 def test_a_pure_module_does_no_io() -> None:
@@ -263,38 +242,19 @@ def test_a_pure_module_does_no_io() -> None:
     assert wrong == {}
 
 
-def test_imports_go_in_no_circle() -> None:
-    """Layout: imports go down only, those for the type checker too, among files and folders."""
+def test_no_module_is_part_of_an_import_cycle() -> None:
+    """Covers what the `cycles` contract misses: its ignored imports and `__init__.py` files."""
     names = {module for _, module, _ in MODULES}
-    files = {module: _named(path) & names - {module} for _, module, path in MODULES}
-    folders: dict[str, set[str]] = {}
-    for module, imported in files.items():
-        folder = _folder(module)
-        if module == "smartgw.api.api":
-            # It puts the API together, from folders of operations that use what lies beside it.
-            imported = {name for name in imported if not name.startswith(f"{folder}.")}
-        folders.setdefault(folder, set()).update({_folder(name) for name in imported} - {folder})
-    for graph in (files, folders):
-        try:
-            graphlib.TopologicalSorter(graph).prepare()
-        except graphlib.CycleError as error:
-            pytest.fail(f"a circle: {' <- '.join(error.args[1])}")
+    graph = {module: _named(path) & names - {module} for _, module, path in MODULES}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        pytest.fail(f"import cycle: {' <- '.join(error.args[1])}")
 
 
 def _named(path: Path) -> set[str]:
     """Return what a file names in imports, wherever they stand."""
     return {name for node in statements(path) for name in _imported(node)}
-
-
-def _folder(module: str) -> str:
-    """Return the folder of a module; one that lies in none of a package's is by itself."""
-    return module.rpartition(".")[0] if module.count(".") > 1 else module
-
-
-def test_only_the_command_line_knows_the_whole() -> None:
-    """Layout: app.py builds everything, so nothing that it builds may import it."""
-    knowing = {module for _, module, path in MODULES if "smartgw.app" in imports(path)}
-    assert {name for name in knowing if not name.startswith("smartgw.cli.")} == set()
 
 
 def test_io_lists_name_modules_that_exist() -> None:
