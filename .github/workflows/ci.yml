@@ -1,0 +1,58 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  # Scheduled and manual runs execute the slow tests.
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+# A push to a pull request cancels its previous run. Pushes to main never cancel the slow tests.
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13"]
+    # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
+    # BIND out of the tests' temporary directories. The image provides the python3 that ./run uses.
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      # The tests create mount and network namespaces, kill process trees and listen on ::1.
+      options: --privileged --init --shm-size 1g --sysctl net.ipv6.conf.all.disable_ipv6=0
+    env:
+      SLOW: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The upgrade tests check out earlier commits.
+          persist-credentials: false
+
+      - name: Let Git use the checkout, which belongs to the runner's user
+        run: git config --system --add safe.directory '*'
+
+      - name: Install micromamba, which .ci/run uses to install osv-scanner
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+
+      - name: Lint and test
+        if: env.SLOW != 'true'
+        timeout-minutes: 45
+        run: .ci/run
+
+      - name: Run the slow tests
+        if: env.SLOW == 'true'
+        run: .ci/run --slow
