@@ -188,16 +188,17 @@ class AppTokens:
 
         async def ask() -> None:
             content, good = None, False
+            name = issuer.issuer.name
             try:
                 async with asyncio.timeout(WAIT_SECONDS):
-                    name = issuer.issuer.name
                     content, good = await self._source.issuer_keys(name, kid)
             except TimeoutError:
                 pass
             finally:
                 issuer.asking = False
             issuer.asked_at = time.monotonic()
-            self._take(issuer, content)
+            # A reload may have replaced the issuer meanwhile, and `told` verifies with the new one.
+            self._take(self._issuers.get(name, issuer), content)
             told(good)
 
         issuer.asking = True

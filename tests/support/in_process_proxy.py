@@ -1,0 +1,139 @@
+"""The real request path without sockets, for tests of who is admitted and who is refused."""
+
+import asyncio
+import json
+import time
+from collections.abc import Mapping
+from typing import Any, cast
+
+import pytest
+
+from smartgw.callers.keys import ApiKey, digest_of, make_text
+from smartgw.callers.terms import read_terms
+from smartgw.config.load import Settings
+from smartgw.proxy.proxy import Proxy
+from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
+from smartgw.state.records import register
+from smartgw.telemetry.counters import Counters
+from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.exchange import Downstream, Exchange
+from smartgw.transport.forward_marks import ForwardVerifier
+from smartgw.transport.forwarded import ForwardedHeaders
+from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.upstream.pool import Pools
+from smartgw_hosts.http.heads import Bounds, parse_request
+from tests.support.cases.models import SETTINGS, Client, StillHost
+from tests.support.gateway import identity_of
+
+ADMITTED = "admitted"
+"""The outcome of a request that reached a host."""
+
+
+class Clock:
+    """Freezes `time.time`, and lets a test advance both it and `time.monotonic`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = float(int(time.time()))
+        self._skipped = 0.0
+        monotonic = time.monotonic
+        monkeypatch.setattr(time, "time", lambda: self.now)
+        monkeypatch.setattr(time, "monotonic", lambda: monotonic() + self._skipped)
+
+    def advance(self, seconds: float) -> None:
+        self.now += seconds
+        self._skipped += seconds
+
+
+class RecordingHost(StillHost):
+    """A host that records the requests it is offered, and never responds."""
+
+    def __init__(self) -> None:
+        super().__init__(full=False)
+        self.received: list[Exchange] = []
+
+    def take(self, exchange: Exchange) -> None:
+        self.received.append(exchange)
+
+
+class InProcessProxy:
+    """A `Proxy` whose apps are served at `APP.apps.example`. Needs a running event loop."""
+
+    def __init__(self, **settings: Any) -> None:
+        loop = asyncio.get_running_loop()
+        self.settings = Settings.model_validate(SETTINGS | settings)
+        counters = Counters()
+        pools = Pools(self.settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        self.proxy = Proxy(self.settings, pools, counters, None)
+        self.authenticator = self.proxy.filters.callers
+        self.host = RecordingHost()
+        pools.handler = self.proxy
+        pools.link = lambda host: self.host  # type: ignore[method-assign,assignment,return-value]
+        self._verifier = ForwardVerifier(loop, counters, lambda _: None)
+        self._table = RoutingTable(self.settings.base_domains, ())
+        self._table.declare((), complete=True)
+
+    def put_app(self, app_id: str, tenant: str | None = None, **terms: Any) -> None:
+        """Register or replace an app that has one host."""
+        app = register(app_id=app_id, tenant=tenant, terms=read_terms(terms))
+        update = AppUpdate(app_id, app_id.encode(), (), app.policy, tenant=tenant or "")
+        self._table.register([update], ())
+        self._table.publish()
+        key = identity_of(app_id).public_key
+        host = HostUpdate(app_id, "http://127.0.0.1:1", key, (app_id,), 100, routed=True)
+        self._table.apply((host,), ())
+        self.proxy.router.snapshot = self._table.snapshot
+
+    def put_key(self, name: str, *apps: str, secret: str = "x", **fields: Any) -> str:
+        """Create or replace an API key, and return its text."""
+        key_id = key_id_of(name)
+        text = make_text(key_id, secret * 32)
+        self.authenticator.take_keys({key_id: ApiKey(key_id, digest_of(text), apps, **fields)})
+        return text
+
+    def exchange(
+        self,
+        app_id: str,
+        headers: Mapping[str, str] | None = None,
+        *,
+        request: str = "GET /",
+        client: str = "192.0.2.1",
+        inside: bool = False,
+    ) -> Exchange:
+        """Return a request without a body that the proxy has not seen yet."""
+        address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", client)
+        address.inside = inside
+        lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
+        lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
+        head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, Bounds())
+        now = asyncio.get_running_loop().time()
+        exchange = Exchange(cast("Downstream", Client(address)), head, now, 30.0)
+        exchange.request_done = True
+        return exchange
+
+    async def outcome(self, exchange: Exchange) -> str:
+        """Wait for an accepted request. Return `ADMITTED`, or the reason of the error response."""
+        client = cast("Client", exchange.downstream)
+        for _ in range(1_000):
+            if exchange in self.host.received:
+                return ADMITTED
+            if client.status:
+                return str(json.loads(client.body)["error"]["reason"])
+            await asyncio.sleep(0)
+        raise AssertionError("the request was neither admitted nor refused")
+
+    async def send(
+        self, app_id: str, headers: Mapping[str, str] | None = None, **options: Any
+    ) -> str:
+        """Send a request, and return its outcome. See `exchange` for the options."""
+        exchange = self.exchange(app_id, headers, **options)
+        self.proxy.accept(exchange)
+        return await self.outcome(exchange)
+
+
+def key_id_of(name: str) -> str:
+    """Return the id of the key that `put_key` creates for a name."""
+    return name.ljust(12, "0")
+
+
+def bearer(credential: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {credential}"}

@@ -1,0 +1,199 @@
+"""JWTs on the request path (contract 14.7): caches of verified tokens and of issuers' keys."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from smartgw.config.fields import AuthConfig
+from smartgw.proxy.app_tokens import FRESH_SECONDS, OLD_SECONDS
+from tests.support.api import issuer as issuing
+from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer
+
+SKEW = 5
+ISSUER = {
+    "issuer": issuing.NAME,
+    "jwks_url": "https://platform.example/jwks",
+    "roles": ["caller", "session"],
+    "cookie": "login",
+}
+BUYERS = {"issuer": issuing.NAME, "role": "buyer"}
+
+
+class KeySource:
+    """Serves the issuer's JWK set, or nothing while `content` is None."""
+
+    def __init__(self) -> None:
+        self.content: bytes | None = issuing.key_set("k1")
+        self.fetches = 0
+
+    async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
+        self.fetches += 1
+        return self.content, self.content is not None
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    return Clock(monkeypatch)
+
+
+@pytest.fixture
+def source() -> KeySource:
+    return KeySource()
+
+
+@pytest.fixture
+async def proxy(source: KeySource, clock: Clock) -> AsyncIterator[InProcessProxy]:
+    proxy = InProcessProxy(auth={"skew": SKEW, "issuer": [ISSUER]})
+    proxy.authenticator.source = source
+    proxy.put_app("shop", callers=[BUYERS])
+    yield proxy
+    await proxy.authenticator.stop()
+
+
+def token(**claims: Any) -> str:
+    return issuing.token("caller", **{"roles": ["buyer"], **claims})
+
+
+def reload(proxy: InProcessProxy, *issuers: object) -> None:
+    proxy.authenticator.configure(AuthConfig.model_validate({"skew": SKEW, "issuer": issuers}))
+
+
+async def warm(proxy: InProcessProxy, headers: dict[str, str]) -> dict[str, str]:
+    """Use a token at the app `shop` twice, so that it is known to be served from the cache."""
+    assert [await proxy.send("shop", headers) for _ in range(2)] == [ADMITTED] * 2
+    return headers
+
+
+async def test_a_cached_token_expires(proxy: InProcessProxy, clock: Clock) -> None:
+    headers = await warm(proxy, bearer(token(exp=clock.now + 10)))
+    clock.advance(10 + SKEW - 1)
+    assert await proxy.send("shop", headers) == ADMITTED
+    clock.advance(1)
+    assert await proxy.send("shop", headers) == "credential_expired"
+
+
+async def test_a_cached_token_is_authorized_for_each_app(proxy: InProcessProxy) -> None:
+    proxy.put_app("admin", callers=[{**BUYERS, "role": "admin"}])
+    headers = await warm(proxy, bearer(token()))
+    assert await proxy.send("admin", headers) == "not_allowed"
+    await warm(proxy, headers)
+    proxy.put_app("shop", callers=["keys"])
+    assert await proxy.send("shop", headers) == "not_allowed"
+
+
+async def test_a_token_admitted_from_inside_is_not_admitted_from_outside(
+    proxy: InProcessProxy,
+) -> None:
+    headers = bearer(token(roles=[]))
+    assert await proxy.send("shop", headers, inside=True) == ADMITTED
+    assert await proxy.send("shop", headers) == "not_allowed"
+
+
+async def test_a_cached_token_does_not_admit_its_claims_with_another_signature(
+    proxy: InProcessProxy,
+) -> None:
+    genuine = token()
+    await warm(proxy, bearer(genuine))
+    forged = f"{genuine.rpartition('.')[0]}.{token(sub='eve').rpartition('.')[2]}"
+    assert await proxy.send("shop", bearer(forged)) == "unauthorized"
+
+
+@pytest.mark.parametrize("cached", [True, False], ids=["cached token", "new token"])
+async def test_traffic_refreshes_the_key_set_in_the_background(
+    proxy: InProcessProxy, source: KeySource, clock: Clock, cached: bool
+) -> None:
+    headers = await warm(proxy, bearer(token()))
+    source.content = issuing.key_set("k2")
+    clock.advance(FRESH_SECONDS)
+    for _ in range(3):
+        assert await proxy.send("shop", headers if cached else bearer(token())) == ADMITTED
+    await asyncio.sleep(0)
+    assert source.fetches == 2
+    assert await proxy.send("shop", headers) == "unauthorized"
+    await warm(proxy, bearer(token(kid="k2")))
+
+
+async def test_an_old_key_set_is_refreshed_before_the_next_request_is_admitted(
+    proxy: InProcessProxy, source: KeySource, clock: Clock
+) -> None:
+    headers = await warm(proxy, bearer(token()))
+    source.content = issuing.key_set("k2")
+    clock.advance(OLD_SECONDS)
+    assert await proxy.send("shop", headers) == "unauthorized"
+
+
+async def test_a_new_key_is_fetched_on_first_use(proxy: InProcessProxy, source: KeySource) -> None:
+    await warm(proxy, bearer(token()))
+    source.content = issuing.key_set("k1", "k2")
+    await warm(proxy, bearer(token(kid="k2")))
+
+
+async def test_known_keys_outlast_an_outage_of_the_issuer_and_a_reload(
+    proxy: InProcessProxy, source: KeySource, clock: Clock
+) -> None:
+    headers = await warm(proxy, bearer(token()))
+    source.content = None
+    clock.advance(OLD_SECONDS)
+    await warm(proxy, headers)
+    reload(proxy, ISSUER)
+    await warm(proxy, headers)
+    assert await proxy.send("shop", bearer(token(kid="k2"))) == "issuer_unavailable"
+
+
+@pytest.mark.parametrize(
+    "issuers",
+    [[], [{**ISSUER, "audience": "other"}], [{**ISSUER, "roles": ["service"]}]],
+    ids=["issuer removed", "audience changed", "role withdrawn"],
+)
+async def test_a_reload_invalidates_cached_tokens(
+    proxy: InProcessProxy, issuers: list[object]
+) -> None:
+    headers = await warm(proxy, bearer(token()))
+    reload(proxy, *issuers)
+    assert await proxy.send("shop", headers) == "unauthorized"
+
+
+@pytest.mark.parametrize(("kid", "expected"), [("k1", "unauthorized"), ("k2", ADMITTED)])
+async def test_a_reload_during_a_fetch_does_not_discard_the_fetched_keys(
+    proxy: InProcessProxy, source: KeySource, clock: Clock, kid: str, expected: str
+) -> None:
+    await warm(proxy, bearer(token()))
+    source.content = issuing.key_set("k2")
+    clock.advance(OLD_SECONDS)
+    waiting = proxy.exchange("shop", bearer(token(kid=kid)))
+    proxy.proxy.accept(waiting)
+    reload(proxy, ISSUER)
+    assert await proxy.outcome(waiting) == expected
+
+
+async def test_a_cookie_stops_counting_when_a_reload_renames_it(proxy: InProcessProxy) -> None:
+    headers = await warm(proxy, {"Cookie": f"login={token()}"})
+    reload(proxy, {**ISSUER, "cookie": "other"})
+    assert await proxy.send("shop", headers) == "unauthorized"
+
+
+async def test_a_cached_cookie_does_not_count_for_cross_site_requests(
+    proxy: InProcessProxy,
+) -> None:
+    cookie = {"Cookie": f"login={token()}"}
+    foreign = await warm(proxy, cookie | {"Origin": "http://evil.example"})
+    own = cookie | {"Origin": "http://shop.apps.example"}
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket"}
+    assert await proxy.send("shop", own, request="DELETE /") == ADMITTED
+    assert await proxy.send("shop", foreign, request="DELETE /") == "unauthorized"
+    assert await proxy.send("shop", cookie, request="DELETE /") == "unauthorized"
+    assert await proxy.send("shop", foreign | upgrade) == "unauthorized"
+    assert await proxy.send("shop", cookie | bearer("a.b.c")) == "unauthorized"
+
+
+async def test_each_cached_token_identifies_its_own_caller(
+    proxy: InProcessProxy, source: KeySource
+) -> None:
+    for subject in ("ann", "bob"):
+        await warm(proxy, bearer(token(sub=subject)))
+    callers = [one.consumer and one.consumer.text for one in proxy.host.received]
+    assert callers == [f"{issuing.NAME} {name}" for name in ("ann", "ann", "bob", "bob")]
+    await asyncio.sleep(0)
+    assert source.fetches == 1
