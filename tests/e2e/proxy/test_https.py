@@ -102,6 +102,9 @@ def test_a_name_that_the_certificate_has_not_is_misdirected(
         assert (answer.status, b"misdirected" in answer.body) == (421, True)
         client.send(request.format("only.smart-app.test").encode())
         assert client.answer().status == 404
+        # The connection now caches a covered hostname, which must not vouch for another.
+        client.send(request.format(host.hostname).encode())
+        assert client.answer().status == 421
     assert not host.upstream.requests
 
 

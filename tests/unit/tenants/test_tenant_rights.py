@@ -1,0 +1,352 @@
+"""The checks that confine a tenant's token, on in-memory state (contract 16.16, 16.17)."""
+
+import json
+from collections.abc import Callable
+from contextvars import copy_context
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from smartgw.api.answers import ApiError
+from smartgw.api.changes.document import ChangeDocument
+from smartgw.api.changes.rights import authorise, sees_past
+from smartgw.api.operations import Call
+from smartgw.api.rights import allow, tenant_named
+from smartgw.api.tenants.self_service import SelfService
+from smartgw.callers.keys import ApiKey
+from smartgw.callers.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.callers.terms import read_terms
+from smartgw.callers.tokens import Caller, Role
+from smartgw.changes.history import PastRecord
+from smartgw.domains.life import ClaimState
+from smartgw.state.desired import Desired
+from smartgw.state.domain_records import DomainClaim, domain_key
+from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.records import App, app_key, register
+from smartgw.state.rule_records import PLATFORM, RulesHead, rules_key
+from smartgw.state.tenants.entitlements import Entitlements
+from smartgw.state.tenants.ownership import note_tenants, tenants_of
+from smartgw.tenants.records import Secret, Tenant, tenant_key
+
+Change = dict[str, Any]
+OK = "ok"
+ACME = ServiceRights(frozenset({"acme"}))
+PYTHON = {"python": {"file": "audit.py"}}
+PLAIN_LOGIN = {"forward_auth": {"url": "http://10.0.0.1/"}}
+
+
+def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Change:
+    return {app_key(app_id): register(app_id=app_id, tenant=tenant, **fields)}
+
+
+def catalog(*deployed: str) -> Change:
+    deployments = [{"id": name, "app": name} for name in deployed]
+    return app("chat", terms=read_terms({"catalogue": {"models": {"m": deployments}}}))
+
+
+def rules(app_id: str = "shop", **document: Any) -> Change:
+    content = json.dumps(document, separators=(",", ":")).encode()
+    return {rules_key(app_id): RulesHead(app_id, content)}
+
+
+def tenant(**limits: Any) -> Change:
+    return {tenant_key("acme"): Tenant("acme", **limits)}
+
+
+def secret(owner: str | None) -> Change:
+    record = Secret(owner, "token", "sealed")
+    return {record.key: record}
+
+
+def claim(domain: str, app_id: str, status: ClaimState = ClaimState.PENDING) -> Change:
+    mapped = status is ClaimState.ACTIVE
+    record = DomainClaim(domain, app_id, "t", status, mapped=mapped, since=0.0, asked=0.0)
+    return {domain_key(domain, app_id): record}
+
+
+def deleted(change: Change) -> Change:
+    return dict.fromkeys(change)
+
+
+def state(records: Change) -> Desired:
+    return Desired().after(records)[0]
+
+
+def outcome(check: Callable[[], object]) -> str:
+    try:
+        check()
+    except NameTaken:
+        return "name_taken"
+    except (ApiError, ChangeRefused) as error:
+        return error.reason
+    return OK
+
+
+def as_author(rights: ServiceRights, action: Callable[[], object]) -> Authorship:
+    """Run an action as part of an API call whose token has these rights."""
+    author = Authorship("ann", "request", "c1/gateway", rights=rights)
+    context = copy_context()
+    context.run(AUTHORSHIP.set, author)
+    context.run(action)
+    return author
+
+
+def self_service(before: Change, change: Change, rights: ServiceRights = ACME) -> str:
+    checks = SelfService(hosted=lambda: ["hosted"], has_file=lambda name: name == "audit.py")
+    return outcome(lambda: as_author(rights, lambda: checks.check(state(before), change)))
+
+
+SUSPENDED = app(state="suspended", hostnames=["shop.example.com"])
+THEIRS = app("theirs", "rival")
+SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
+    "new app": ({}, app(), OK),
+    "suspend": (app(), app(state="suspended"), "not_allowed"),
+    "resume": (SUSPENDED, app(), "not_allowed"),
+    "delete suspended app": (SUSPENDED, deleted(app()), "not_allowed"),
+    "unproven hostname": ({}, app(hostnames=["a.example"]), "not_entitled"),
+    "granted hostname": (tenant(hostnames=1), app(hostnames=["a.example"]), OK),
+    "existing hostname": (app(hostnames=["a.example"]), app(hostnames=["a.example"]), OK),
+    "id of a hosted app": ({}, app("hosted"), "name_taken"),
+    "label of a hosted app": ({}, app(label="hosted"), "name_taken"),
+    "own hosted app": (app("hosted"), app("hosted", limit=5), OK),
+    "own label": (app(label="hosted"), app(label="hosted", limit=5), OK),
+    "deploy own app": (app(), catalog("shop"), OK),
+    "deploy foreign app": (THEIRS, catalog("theirs"), "unknown_app"),
+    "deploy unregistered app": ({}, catalog("hosted"), "unknown_app"),
+    "keep granted deployment": (THEIRS | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
+    "foreign rules": (THEIRS, rules("theirs"), "unknown_app"),
+    "platform rules": ({}, rules(PLATFORM), "unknown_app"),
+    "python": (app(), rules(plugins=[PYTHON]), "not_entitled"),
+    "python in a route": (app(), rules(routes=[{"plugins": [PYTHON]}]), "not_entitled"),
+    "granted python": (app() | tenant(plugins=("python",)), rules(plugins=[PYTHON]), OK),
+    "existing python": (app() | rules(plugins=[PYTHON]), rules(plugins=[PYTHON], routes=[]), OK),
+    "python beside existing python": (
+        app() | rules(plugins=[PYTHON]),
+        rules(plugins=[PYTHON, {"python": {"file": "other.py"}}]),
+        "not_entitled",
+    ),
+    "missing python file": (
+        app() | tenant(plugins=("python",)),
+        rules(plugins=[{"python": {"file": "other.py"}}]),
+        "missing_plugin",
+    ),
+    "http login": (app(), rules(plugins=[PLAIN_LOGIN]), "not_allowed"),
+    "existing http login": (app() | rules(plugins=[PLAIN_LOGIN]), rules(plugins=[PLAIN_LOGIN]), OK),
+    "http upstream": (app(), rules(upstreams={"u": {"urls": ["http://a/"]}}), "not_allowed"),
+    "https upstream": (app(), rules(upstreams={"u": {"urls": ["https://a/"]}}), OK),
+    "delete app with its rules": (app() | rules(), deleted(app() | rules()), OK),
+    "delete app but not its rules": (app() | rules(), deleted(app()), "in_use"),
+    "delete deployed app": (app() | catalog("shop"), deleted(app()), "in_use"),
+    "claim": (app(hostnames=["a.example"]) | app("new"), claim("a.example", "new"), OK),
+    "claim from suspended app": (
+        SUSPENDED | app("new"),
+        claim("shop.example.com", "new"),
+        "not_allowed",
+    ),
+    "claim below its wildcard": (
+        SUSPENDED | app("new") | claim("*.shop.example.org", "shop", ClaimState.ACTIVE),
+        claim("www.shop.example.org", "new"),
+        "not_allowed",
+    ),
+    "release by suspended app": (
+        SUSPENDED,
+        claim("shop.example.com", "shop", ClaimState.RELEASED),
+        "not_allowed",
+    ),
+    "release by another app": (
+        SUSPENDED | app("new"),
+        claim("shop.example.com", "new", ClaimState.RELEASED),
+        OK,
+    ),
+    "claim by another tenant": (SUSPENDED | THEIRS, claim("shop.example.com", "theirs"), OK),
+}
+
+
+@pytest.mark.parametrize("name", SELF_SERVICE)
+def test_what_only_the_platform_may_change(name: str) -> None:
+    before, change, expected = SELF_SERVICE[name]
+    assert self_service(before, change) == expected
+    assert self_service(before, change, UNBOUNDED) == OK
+
+
+def test_the_default_tenant_may_register_its_hosted_apps() -> None:
+    assert self_service({}, app("hosted", None), ServiceRights(frozenset({"default"}))) == OK
+
+
+USES_SECRET = rules(plugins=[{"headers": {"request": {"set": {"X-Token": "secret:token"}}}}])
+ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
+    "last app": (tenant(apps=2) | app() | THEIRS, app("new"), OK),
+    "too many apps": (tenant(apps=1) | app(), app("new"), "not_entitled"),
+    "too many apps at once": (tenant(apps=1), app() | app("new"), "not_entitled"),
+    "replace an app": (tenant(apps=1) | app(), deleted(app()) | app("new"), OK),
+    "update above a lowered limit": (tenant(apps=0) | app(), app(limit=5), OK),
+    "no tenant record": ({}, app(hostnames=["a.example"]), OK),
+    "update tenant with apps": (tenant() | app(), tenant(apps=5), OK),
+    "last hostname": (tenant(hostnames=1), app(hostnames=["a.example"]), OK),
+    "too many hostnames": (tenant(hostnames=0), app(hostnames=["a.example"]), "not_entitled"),
+    "last route": (tenant(routes=1) | app(), rules(routes=[{}]), OK),
+    "too many routes": (tenant(routes=1) | app(), rules(routes=[{}, {}]), "not_entitled"),
+    "no limits": (tenant() | app(), app("new", hostnames=["a.example"]) | rules(routes=[{}]), OK),
+    "granted plugin": (tenant(plugins=("python",)) | app(), rules(plugins=[PYTHON]), OK),
+    "other plugin": (tenant(plugins=()) | app(), rules(plugins=[PYTHON]), "not_entitled"),
+    "move an app with rules": (
+        tenant(routes=0) | THEIRS | rules("theirs", routes=[{}]),
+        app("theirs"),
+        "not_entitled",
+    ),
+    "keep rules above a lowered limit": (
+        tenant(routes=0) | app() | rules(routes=[{}]),
+        app(limit=5),
+        OK,
+    ),
+    "own secret": (app() | secret("acme"), USES_SECRET, OK),
+    "foreign secret": (app() | secret("rival") | secret(None), USES_SECRET, "unknown_secret"),
+    "delete used secret": (app() | secret("acme") | USES_SECRET, deleted(secret("acme")), "in_use"),
+    "delete unused secret": (app() | secret("acme"), deleted(secret("acme")), OK),
+    "delete tenant with apps": (tenant() | app(), deleted(tenant()), "in_use"),
+    "delete empty tenant": (tenant() | THEIRS, deleted(tenant()), OK),
+}
+
+
+@pytest.mark.parametrize("name", ENTITLEMENTS)
+def test_entitlements(name: str) -> None:
+    before, change, expected = ENTITLEMENTS[name]
+    entitlements = Entitlements(coming=lambda *_: 0)
+    assert outcome(lambda: entitlements.check(state(before), change)) == expected
+
+
+def test_the_cached_app_count_follows_the_state() -> None:
+    entitlements = Entitlements(coming=lambda *_: 0)
+    desired = state(tenant(apps=2) | app())
+    assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
+    desired = desired.after(app("second"))[0]
+    assert outcome(lambda: entitlements.check(desired, app("new"))) == "not_entitled"
+    desired = desired.after(deleted(app()))[0]
+    assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
+
+
+def test_apps_in_staged_rollouts_count_toward_the_limit() -> None:
+    entitlements = Entitlements(coming=lambda *_: 1)
+    assert outcome(lambda: entitlements.check(state(tenant(apps=1)), app())) == "not_entitled"
+
+
+READ_ONLY = ServiceRights(ACME.tenants, frozenset({Right.READ}))
+
+
+@pytest.mark.parametrize(
+    ("rights", "owner", "expected"),
+    [
+        (ACME, "acme", OK),
+        (ACME, "rival", "unknown_tenant"),
+        (ACME, None, "not_allowed"),
+        (READ_ONLY, "acme", "not_allowed"),
+        (READ_ONLY, "rival", "unknown_tenant"),
+        (ServiceRights(frozenset()), "acme", "unknown_tenant"),
+        (UNBOUNDED, None, OK),
+    ],
+)
+def test_writing_needs_the_tenant_and_the_right(
+    rights: ServiceRights, owner: str | None, expected: str
+) -> None:
+    assert outcome(lambda: allow(rights, Right.WRITE, owner)) == expected
+
+
+def test_the_tenant_is_inferred_only_when_it_is_unambiguous() -> None:
+    both = ServiceRights(frozenset({"acme", "beta"}))
+    assert tenant_named(ACME, None) == "acme"
+    assert tenant_named(both, "beta") == "beta"
+    assert tenant_named(ServiceRights(frozenset({"acme", "default"})), None) is None
+    with pytest.raises(ApiError, match="acme, beta"):
+        tenant_named(both, None)
+    assert outcome(lambda: tenant_named(ACME, "rival")) == "unknown_tenant"
+    assert outcome(lambda: tenant_named(ServiceRights(frozenset()), None)) == "unknown_tenant"
+
+
+def call_with(rights: ServiceRights) -> Call:
+    caller = Caller(Role.SERVICE, "issuer", "ann", "ann", rights=rights)
+    return Call(cast("Any", None), caller, {}, None, None, Right.WRITE)
+
+
+def authorize(document: ChangeDocument, rights: ServiceRights, *, dry_run: bool = False) -> str:
+    desired = state(app() | THEIRS)
+    return outcome(lambda: authorise(call_with(rights), document, desired, dry_run=dry_run))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        (app(limit=5), OK),
+        (app("new") | {rules_key("new"): b"{}"}, OK),
+        (app(tenant="rival"), "unknown_tenant"),
+        (app("theirs"), "unknown_app"),
+        ({rules_key("theirs"): b"{}"}, "unknown_app"),
+        ({rules_key("unregistered"): b"{}"}, "unknown_app"),
+        ({rules_key(PLATFORM): b"{}"}, "not_allowed"),
+        (tenant(apps=100), "not_allowed"),
+        (catalog("theirs"), "unknown_app"),
+    ],
+)
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_change_may_touch_only_the_tenants_own_records(
+    wanted: Change, expected: str, dry_run: bool
+) -> None:
+    assert authorize(ChangeDocument(dict(wanted)), ACME, dry_run=dry_run) == expected
+    assert authorize(ChangeDocument(dict(wanted)), UNBOUNDED, dry_run=dry_run) == OK
+
+
+@pytest.mark.parametrize("rights", [READ_ONLY, ServiceRights(may=READ_ONLY.may)])
+def test_a_read_only_token_may_only_do_a_dry_run(rights: ServiceRights) -> None:
+    assert authorize(ChangeDocument(app()), rights) == "not_allowed"
+    assert authorize(ChangeDocument(app()), rights, dry_run=True) == OK
+
+
+def test_foreign_deletions_are_dropped_and_new_apps_get_the_tokens_tenant() -> None:
+    document = ChangeDocument(deleted(THEIRS | rules("theirs") | app()) | app("new", None))
+    assert authorize(document, ACME) == OK
+    assert document.wanted == deleted(app()) | app("new")
+
+
+@pytest.mark.parametrize(
+    ("past", "visible"),
+    [
+        (PastRecord(app_key("shop"), None, App("shop", tenant="acme")), True),
+        (
+            PastRecord(app_key("shop"), App("shop", tenant="rival"), App("shop", tenant="acme")),
+            False,
+        ),
+        (PastRecord(app_key("theirs"), None, App("theirs", tenant="acme")), False),
+        (PastRecord(rules_key("shop"), None, b"{}"), True),
+        (PastRecord(rules_key("theirs"), None, b"{}"), False),
+        (PastRecord(rules_key(PLATFORM), None, b"{}"), False),
+    ],
+    ids=["own", "acquired", "given away", "own rules", "foreign rules", "platform rules"],
+)
+async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
+    past: PastRecord, visible: bool
+) -> None:
+    # No record is newer than the generation, so the history is never read.
+    durable = cast("Any", SimpleNamespace(desired=state(app() | THEIRS)))
+    assert await sees_past(call_with(ACME), [past], durable, generation=100) == visible
+    assert await sees_past(call_with(UNBOUNDED), [past], durable, generation=100)
+
+
+def test_who_owns_a_record() -> None:
+    desired = state(app())
+    assert tenants_of(desired, App("plain")) == ("default",)
+    assert tenants_of(desired, ApiKey("0" * 12, "", (), tenant="acme")) == ("acme",)
+    assert tenants_of(desired, RulesHead("shop", b"{}")) == ("acme",)
+    assert tenants_of(desired, RulesHead(PLATFORM, b"{}")) == ()
+    assert tenants_of(desired, Secret(None, "token", "sealed")) == ()
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (app(tenant="rival"), {"acme", "rival"}),
+        (app("new", "beta") | rules("new"), {"beta"}),
+        (rules(PLATFORM), {None}),
+    ],
+)
+def test_a_write_notes_the_tenants_it_affects(change: Change, expected: set[str | None]) -> None:
+    assert as_author(UNBOUNDED, lambda: note_tenants(state(app()), change)).tenants == expected
