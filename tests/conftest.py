@@ -29,6 +29,17 @@ settings.register_profile("longest", settings.get_profile("smartgw"), max_exampl
 settings.load_profile("smartgw")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--shard",
+        nargs=2,
+        type=int,
+        default=(1, 1),
+        metavar=("K", "N"),
+        help="run only the Kth of N parts of the slow tests",
+    )
+
+
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("cov_source"):
         # Coverage cannot trace compiled modules.
@@ -61,7 +72,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect slow tests unless `-m` mentions them, so that `-m e2e` does not take hours."""
+    slow = [item for item in items if item.get_closest_marker("slow")]
+    deselected = set(slow)
     if "slow" in config.option.markexpr:
-        return
-    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("slow")])
-    items[:] = [item for item in items if not item.get_closest_marker("slow")]
+        shard, shards = config.getoption("shard")
+        deselected.difference_update(slow[shard - 1 :: shards])
+    config.hook.pytest_deselected(items=list(deselected))
+    items[:] = [item for item in items if item not in deselected]

@@ -19,13 +19,15 @@ concurrency:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }}
+    name: Python ${{ matrix.python }} (${{ matrix.shard }})
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13"]
+        # The slow tests are split so that each job stays within GitHub's limit of six hours.
+        shard: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[1]' || '[1, 2, 3, 4]') }}
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
     # BIND out of the tests' temporary directories. The image provides the python3 that ./run uses.
     container:
@@ -43,7 +45,7 @@ jobs:
       - name: Let Git use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory '*'
 
-      - name: Install micromamba, which .ci/run uses to install osv-scanner
+      - name: Install micromamba, which .ci/install uses to install osv-scanner
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -55,4 +57,4 @@ jobs:
 
       - name: Run the slow tests
         if: env.SLOW == 'true'
-        run: .ci/run --slow
+        run: .ci/run --slow --shard ${{ matrix.shard }} 4

@@ -24,7 +24,8 @@ from tests.bench.ours import smartgw
 from tests.bench.proxies import Proxy, program
 from tests.bench.rig import Cores, Rig, on_core
 from tests.bench.site import Launch, Site
-from tests.e2e.drills.earlier_version import PARTS, REPO, checked_out, python_path
+from tests.e2e.drills.earlier_version import PARTS, checked_out, python_path
+from tests.support.paths import REPO
 
 BEFORE = "9c40375"
 MOST_COST, LEAST_GAIN = 0.25, 0.9
