@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
@@ -27,9 +27,9 @@ from tests.bench.cases import (
     CALLED,
     CASES,
     CROWDS,
-    DIRECT,
     IDLE,
     LARGEST,
+    MEASURED_WITH,
     NAMES,
     RULED,
     TUNNEL,
@@ -37,7 +37,7 @@ from tests.bench.cases import (
     Crowd,
     chosen,
 )
-from tests.bench.load import ROOT, LoadFailed, post_script, rotation_script, tls_script
+from tests.bench.load import ROOT, LoadFailed, case_script, rotation_script
 from tests.bench.measure import Pace, Turn, say
 from tests.bench.ours import put_rules
 from tests.bench.proxies import PLUGGED, PROXIES, WHEELS, Missing, program
@@ -47,11 +47,13 @@ from tests.support.servers import Valkey
 
 FULL = Pace(rounds=7, seconds=2, patience=2.5)
 QUICK = Pace(rounds=3, seconds=1, patience=0.2)
+CHART = Pace(rounds=5, seconds=1, patience=0.2)
 FULL_SECONDS, QUICK_SECONDS = 5400.0, 270.0
 PAGE, PICTURE = ROOT / "docs/performance.md", ROOT / "docs/performance.svg"
 HISTORY = ROOT / "docs/performance-history.md"
 DNS_NAMES = tuple(case.name for case in dns_stage.CASES)
 LIMITER = "limiter"
+COMPILED = "compiled"
 ALL_NAMES = (*NAMES, *DNS_NAMES, LIMITER)
 SERVER_NAMES = (
     *(proxy.name for proxy in PROXIES),
@@ -68,6 +70,7 @@ servers: {" ".join(server.name for server in dns_stage.SERVERS)}
 
 examples:
   ./run bench --quick
+  ./run bench --chart
   ./run bench get-1k-c32 'nginx*' smartgw --rounds 3
   ./run bench 'dns-*' --rounds 3
   ./run bench --docs --json results.json
@@ -88,6 +91,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw them as SVG")
     parser.add_argument("--docs", action="store_true", help="put them into docs/performance.md")
+    parser.add_argument(
+        "--chart",
+        action="store_true",
+        help="measure only the README's chart (5 rounds of 1 s), and update it and its tables",
+    )
     parsed = parser.parse_args(argv)
     known = (*ALL_NAMES, *SERVER_NAMES)
     for word in parsed.names:
@@ -95,6 +103,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
             parser.error(f"{word} is neither a case nor a proxy or server; see --help")
     if parsed.docs and parsed.names:
         parser.error("--docs is for a run of everything: leave the names out")
+    if parsed.chart:
+        if parsed.names or parsed.docs:
+            parser.error("--chart selects its own cases and proxies: omit names and --docs")
+        parsed.names = [*plot.CASES, *plot.PROXIES]
     for option in ("rounds", "seconds"):
         if (value := getattr(parsed, option)) is not None and not 1 <= value <= 60:
             parser.error(f"--{option} must be from 1 to 60")
@@ -106,7 +118,7 @@ class Run:
 
     def __init__(self, parsed: argparse.Namespace, folder: Path, guard: ProcessGuard) -> None:
         quick = parsed.quick
-        base = QUICK if quick else FULL
+        base = QUICK if quick else CHART if parsed.chart else FULL
         self.pace = Pace(
             parsed.rounds or base.rounds, parsed.seconds or base.seconds, base.patience
         )
@@ -215,9 +227,9 @@ class Run:
                         say(f"{IDLE}: {running.proxy.name} failed: {failed}", lasting=True)
             together: dict[str, list[Turn]] = {}
             for case in cases:
-                text = post_script(case.body) if case.body else tls_script() if tls else ""
+                text = case_script(case)
                 script = self._script(case.name, text) if text else None
-                together.setdefault(DIRECT if case.name == TUNNEL else case.name, []).extend(
+                together.setdefault(MEASURED_WITH.get(case.name, case.name), []).extend(
                     Turn(case.name, case, running, script)
                     for running in rig.running
                     if running.proxy.takes(case.name)
@@ -319,7 +331,25 @@ def _compile() -> str:
     done = subprocess.run(
         [sys.executable, "-m", "smartgw", "compile"], capture_output=True, text=True
     )
-    return "compiled" if done.returncode == 0 else f"as Python ({done.stderr.strip()[-200:]})"
+    return COMPILED if done.returncode == 0 else f"as Python ({done.stderr.strip()[-200:]})"
+
+
+def publish_chart(rows: Sequence[Row], facts: Mapping[str, str], how: str) -> bool:
+    """Update the README's chart and its tables, unless the results would be misleading.
+
+    Returns:
+        Whether the files were updated. If not, the reasons have been printed on stderr.
+    """
+    problems = plot.problems(rows)
+    if facts.get("data path") != COMPILED:
+        problems.append("the gateway was not compiled (see `./run smartgw compile`)")
+    if problems:
+        print(f"bench: the chart was not updated: {'; '.join(problems)}", file=sys.stderr)
+        return False
+    tables = plot.tables(rows, report.conditions(facts, how))
+    PAGE.write_text(report.replaced(PAGE.read_text(), tables, plot.MARKERS))
+    PICTURE.write_text(plot.svg(rows))
+    return True
 
 
 def _alone() -> socket.socket:
@@ -357,6 +387,7 @@ def main(argv: Sequence[str]) -> int:
                 say("compiling the data path")
                 data_path["data path"] = _compile()
             os.sched_setaffinity(0, {run.cores.load})
+            load_before = os.getloadavg()[0]
             run.all()
     except (Missing, Died, LoadFailed) as error:
         print(f"bench: {error}", file=sys.stderr)
@@ -366,7 +397,8 @@ def main(argv: Sequence[str]) -> int:
     minutes = (time.monotonic() - start) / 60
     how = (
         f"{run.pace.rounds} rounds of {run.pace.seconds} s, {minutes:.0f} minutes in all, "
-        f"proxies on one core, load and upstream on another."
+        f"proxies on one core, load and upstream on another. "
+        f"Load average: {load_before:.1f} before the run, {os.getloadavg()[0]:.1f} at its end."
     )
     servers = dns_stage.versions() if run.dns_rows else {}
     facts = {**machine(), **servers, **data_path}
@@ -382,9 +414,10 @@ def main(argv: Sequence[str]) -> int:
         parsed.plot.write_text(plot.svg(run.rows))
     if parsed.docs:
         PAGE.write_text(report.replaced(PAGE.read_text(), text))
-        PICTURE.write_text(plot.svg(run.rows))
         release = version("smart-gateway")
         HISTORY.write_text(history.with_release(HISTORY.read_text(), release, run.rows))
+    if (parsed.chart or parsed.docs) and not publish_chart(run.rows, facts, how):
+        return 1
     return 0 if rows or run.limiter else 1
 
 

@@ -18,6 +18,10 @@ TUNNEL_HOSTNAME = f"{TUNNEL_APP}.{BASE_DOMAIN}"
 
 SIZES = {"/1k": 1 << 10, "/64k": 64 << 10, "/1m": 1 << 20}
 """What the upstream answers, by path; a POST to /post is read whole and answered with two bytes."""
+VARIED_PATH = "/varied/"
+"""Below this prefix, the upstream changes its response headers and body length every time."""
+VARIED_SIZES = range(529, 1529, 10)
+"""Body lengths of the varied responses, in bytes. Their mean is 1 KiB."""
 POST_BYTES = 16 << 10
 MESSAGE_BYTES = 125
 """Payload of a WebSocket message: the largest whose frame has the shortest head."""
@@ -66,6 +70,11 @@ class Case:
     half_load: bool = False
 
     @property
+    def varied(self) -> bool:
+        """Whether requests and responses differ from one another, instead of repeating."""
+        return self.path == VARIED_PATH
+
+    @property
     def pausable(self) -> bool:
         """Whether the load can pause. A chat would go on, and clients that wait would bunch up."""
         return not self.half_load and self.path != CHAT_PATH
@@ -74,11 +83,18 @@ class Case:
 TUNNEL = "tunnel-1k"
 """Compared with `DIRECT`, whose requests and connections are the same."""
 DIRECT = "get-1k-c32"
+VARIED = "varied-c32"
+"""Requests and responses that differ, as in real traffic. The README leads with this case."""
+BEST_CASE = "get-1k-browser-c32"
+"""The counterpart of `VARIED` with identical messages, which hit the parser's header cache."""
+MEASURED_WITH = {TUNNEL: DIRECT, BEST_CASE: VARIED}
+"""Cases that share their rounds with another, so that both see the same machine conditions."""
 CASES = (
+    Case(VARIED, "varied browser requests and responses", 32, VARIED_PATH, fields=_BROWSER),
     Case("get-1k-c1", "GET 1 KiB, 1 connection", 1),
     Case(DIRECT, "GET 1 KiB, 32 connections", 32),
     Case("get-1k-c256", "GET 1 KiB, 256 connections", 256),
-    Case("get-1k-browser-c32", "GET 1 KiB, a browser's header fields", 32, fields=_BROWSER),
+    Case(BEST_CASE, "identical browser requests and responses (best case)", 32, fields=_BROWSER),
     Case("half-load-c1", "GET 1 KiB at half the highest rate, 1 connection", 1, half_load=True),
     Case("half-load-c256", "the same with 256 connections", 256, half_load=True),
     Case("get-64k-c32", "GET 64 KiB, 32 connections", 32, "/64k"),

@@ -125,6 +125,57 @@ end
 """
 
 
+def varied_script() -> str:
+    """Return a wrk script that varies the URL and the per-user headers of a browser request.
+
+    Each request takes a single format call, because wrk shares its core with the upstream.
+    Preparing the requests in advance would delay the start of an interleaved run by many slices.
+    """
+    return r"""
+local random, format = math.random, string.format
+local locales = {"en-US", "en-GB", "de-DE", "es-MX", "fr-FR", "ja-JP"}
+local template, constant_headers
+
+local function id()
+  return random(0, 0x7fffffff)
+end
+
+function init(args)
+  math.randomseed(os.time())
+  for _, name in ipairs({"Accept-Language", "Cookie", "Referer"}) do
+    wrk.headers[name] = nil
+  end
+  constant_headers = wrk.format():match("\r\n(.*)\r\n$")
+  template = "GET " .. wrk.path .. "items/%d?page=%d&search=%08x HTTP/1.1\r\n%s"
+    .. "Referer: http://" .. wrk.headers["Host"] .. "/items/%d\r\n"
+    .. "Accept-Language: %s,en;q=0.8\r\n"
+    .. "Cookie: session=%08x%08x%08x%08x; visitor=%d; theme=dark\r\n"
+    .. "traceparent: 00-%08x%08x%08x%08x-%08x%08x-00\r\n%s\r\n"
+end
+
+function request()
+  local conditional = random(3) == 1 and format('If-None-Match: "%08x"\r\n', id()) or ""
+  return format(
+    template, id(), random(40), id(), constant_headers,
+    id(),
+    locales[random(#locales)],
+    id(), id(), id(), id(), id(),
+    id(), id(), id(), id(), id(), id(), conditional
+  )
+end
+"""
+
+
+def case_script(case: Case) -> str:
+    """Return the wrk script that a case needs, or an empty string if it needs none."""
+    parts = [
+        post_script(case.body) if case.body else "",
+        tls_script() if case.tls else "",
+        varied_script() if case.varied else "",
+    ]
+    return "".join(parts)
+
+
 def half_load_script(connections: int, highest_rps: float) -> str:
     """A script for wrk whose clients pause at random, so that they send half of `highest_rps`."""
     # A client's cycle is its pause and one request. wrk pauses for whole milliseconds.

@@ -215,7 +215,7 @@ def rounds(rig: Rig, turns: Sequence[Turn], pace: Pace, deadline: float) -> list
         if number and time.monotonic() > deadline:
             say(f"{turns[0].name}: time is over after {number} rounds of {pace.rounds}")
             break
-        progress = f"{turns[0].name}: round {number + 1} of {pace.rounds}"
+        progress = f"round {number + 1} of {pace.rounds}"
         taken = _round(rig, list(samples), pace, progress)
         samples = {turn: [*samples[turn], sample] for turn, sample in taken.items()}
     return [stats.row(turn.name, turn.running.proxy.name, taken) for turn, taken in samples.items()]
@@ -225,14 +225,14 @@ def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[T
     """Return a sample of each turn that does not fail."""
     taken: dict[Turn, Sample] = {}
     for turn in turns:
-        say(f"{progress}, {turn.running.proxy.name}")
+        say(f"{turn.name}: {progress}, {turn.running.proxy.name}")
         try:
             taken[turn] = take(rig, turn, pace)
         except LoadFailed as failed:
             say(f"{turn.name}: {turn.running.proxy.name} failed: {failed}", lasting=True)
     busy = [turn for turn in taken if turn.case.pausable]
     if len(busy) > 1:
-        say(f"{progress}, all in turns")
+        say(f"{busy[0].name}: {progress}, all proxies interleaved")
         # A round is set aside for all or for none, so that their medians are of the same times.
         others = fmean(taken[turn].others for turn in busy)
         for turn, (cpu_us, errors) in interleaved(busy, pace.seconds / 2).items():
@@ -242,8 +242,12 @@ def _round(rig: Rig, turns: Sequence[Turn], pace: Pace, progress: str) -> dict[T
 
 
 def say(text: str, *, lasting: bool = False) -> None:
-    """Tell whoever waits where we are; on a terminal each text takes the place of the last."""
+    """Report progress on stderr.
+
+    On a terminal, each message replaces the previous one unless that was `lasting`. In a pipe or
+    a log file, every message gets its own line.
+    """
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="\n" if lasting else "", file=sys.stderr, flush=True)
-    elif lasting:
+    elif text:
         print(text, file=sys.stderr, flush=True)

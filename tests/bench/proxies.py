@@ -13,7 +13,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tests.bench.cases import DIRECT, ECHO_HOSTNAME, FORWARDED, MOST_CLUSTERS, TUNNEL
+from tests.bench.cases import (
+    BEST_CASE,
+    DIRECT,
+    ECHO_HOSTNAME,
+    FORWARDED,
+    MOST_CLUSTERS,
+    TUNNEL,
+    VARIED,
+)
 from tests.bench.envoy import bootstrap
 from tests.bench.ours import earlier, forwarding, smartgw, with_plugins
 from tests.bench.site import Launch, Site, write_certificate
@@ -318,7 +326,7 @@ PROXIES = (
         "its data path not compiled",
         lambda site: smartgw(site, compiled=False),
         quick=False,
-        cases=(DIRECT,),
+        cases=(VARIED, BEST_CASE, DIRECT),
     ),
     Proxy(
         "smartgw_workers",

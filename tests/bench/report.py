@@ -222,12 +222,18 @@ def _number(value: float | None) -> str:
     return f"{value:.{max(0, 2 - len(str(int(abs(value)))) + 1)}f}"
 
 
+def conditions(machine: Mapping[str, str], how: str) -> str:
+    """Return the paragraph that says how and on which machine a run was measured."""
+    facts = "; ".join(f"{name}: {value}" for name, value in machine.items())
+    return f"{how} {facts}."
+
+
 def document(
     machine: Mapping[str, str], rows: Sequence[Row], skipped: Mapping[str, str], how: str
 ) -> str:
     """All tables, as they stand on the page."""
-    facts = "; ".join(f"{name}: {value}" for name, value in machine.items())
-    parts = [f"{how} {facts}.", *(f"{name} is missing: {why}." for name, why in skipped.items())]
+    parts = [conditions(machine, how)]
+    parts += [f"{name} is missing: {why}." for name, why in skipped.items()]
     if rows:
         parts += [
             f"CPU µs a request ({IDLE}: KiB a connection), of the others the best variant:",
@@ -262,13 +268,13 @@ def limiter(cost: Mapping[str, float]) -> str:
     return f"\n### limiter: its share of a request\n\n{table(['part', 'a request'], lines)}\n"
 
 
-def replaced(page: str, text: str) -> str:
+def replaced(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
     """The page with `text` between its markers. Raises ValueError for a page without them."""
-    before, begin, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
+    before, begin, rest = page.partition(markers[0])
+    _, end, after = rest.partition(markers[1])
     if not begin or not end:
-        raise ValueError(f"the page has no {BEGIN} and {END}")
-    return f"{before}{BEGIN}\n\n{text}\n{END}{after}"
+        raise ValueError(f"the page has no {markers[0]} and {markers[1]}")
+    return f"{before}{begin}\n\n{text}\n{end}{after}"
 
 
 def results(machine: Mapping[str, str], rows: Sequence[Row]) -> dict[str, object]:

@@ -31,6 +31,8 @@ from tests.bench.cases import (
     TUNNEL,
     TUNNEL_APP,
     TUNNEL_HOSTNAME,
+    VARIED_PATH,
+    VARIED_SIZES,
     Crowd,
 )
 from tests.bench.load import OWN_OPENSSL, ROOT
@@ -317,15 +319,24 @@ def upstream_conf(folder: Path, port: int, signer: int) -> str:
     for path, size in SIZES.items():
         (folder / path.lstrip("/")).write_bytes(b"x" * size)
     files = "".join(f"location = {path} {{ root {folder}; }}\n" for path in list(SIZES)[1:])
+    share = 100 / len(VARIED_SIZES)
+    bodies = "".join(f'{share:.2f}% "{"x" * size}";\n' for size in VARIED_SIZES)
     return f"""\
 access_log off; sendfile on; open_file_cache max=10; default_type application/octet-stream;
 proxy_http_version 1.1; proxy_set_header Connection ""; client_body_buffer_size 64k;
+split_clients $request_id $varied_body {{ {bodies} }}
 upstream post {{ server unix:{folder}/post.sock; keepalive 512; keepalive_requests 1000000000; }}
 server {{ listen unix:{folder}/post.sock; return 200 "ok"; }}
 server {{
   listen 127.0.0.1:{port} backlog=4096;
   location = /1k {{ return 200 "{"x" * SIZES["/1k"]}"; }}
   {files}
+  location {VARIED_PATH} {{
+    add_header ETag '"$request_id"';
+    add_header X-Request-Id $request_id;
+    add_header Set-Cookie "session=$request_id; Path=/; HttpOnly; SameSite=Lax";
+    return 200 $varied_body;
+  }}
   location = /post {{
     proxy_pass http://post; proxy_pass_request_body off; proxy_set_header Content-Length "";
   }}

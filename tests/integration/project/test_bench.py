@@ -4,9 +4,15 @@ The measurements themselves are no test; `./run bench` makes them.
 """
 
 import asyncio
+import contextlib
+import shutil
+import subprocess
 import time
 import xml.etree.ElementTree as ET
 from collections.abc import Sequence
+from dataclasses import replace
+from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 
@@ -14,10 +20,12 @@ from smartgw_hosts.ownership.formula import owner
 from smartgw_hosts.protocol.challenge import Challenge, judge, request
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
+from tests.bench import __main__ as bench
 from tests.bench import history, plot, report
 from tests.bench.__main__ import arguments
 from tests.bench.cases import (
     APP,
+    BEST_CASE,
     CASES,
     DIRECT,
     FEW,
@@ -28,24 +36,33 @@ from tests.bench.cases import (
     MOST_APPS,
     NAMES,
     TUNNEL,
+    VARIED,
+    VARIED_PATH,
+    VARIED_SIZES,
     Crowd,
     chosen,
 )
 from tests.bench.load import (
+    Load,
     LoadFailed,
     Result,
+    case_script,
     microseconds,
     parse_wrk,
     read_result,
     rotation_script,
     write_result,
 )
+from tests.bench.measure import say
 from tests.bench.ours import clusters_of
 from tests.bench.proc import busy_seconds
-from tests.bench.proxies import PROXIES
+from tests.bench.proxies import PROXIES, nginx_command
+from tests.bench.rig import upstream_conf
 from tests.bench.signer import Signer
 from tests.bench.stats import Row, Sample, row
 from tests.bench.websocket import measure
+from tests.support.gateway import wait_until
+from tests.support.servers import free_port
 
 WRK = """\
 Running 2s test @ http://127.0.0.1:43210/1k
@@ -187,13 +204,131 @@ def test_only_what_is_between_the_markers_is_replaced() -> None:
         report.replaced("no markers", "new")
 
 
-def test_the_plot_is_well_formed() -> None:
-    """12.7: bars of one scale, ours with its default settings."""
-    more = [Row(DIRECT, "envoy", cpu_us=50.0), Row(DIRECT, "smartgw_nolog", cpu_us=20.0)]
-    root = ET.fromstring(plot.svg([*ROWS, *more]))
-    _, *bars = root.iter("{http://www.w3.org/2000/svg}rect")
-    assert [bar.get("width") for bar in bars] == ["60", "120"]
+CHART_ROWS = [Row(case, proxy, cpu_us=50.0) for case in plot.CASES for proxy in plot.PROXIES]
+
+
+def test_the_chart_shows_varied_traffic_first_and_labels_the_best_case() -> None:
+    """12.7: all bars share one scale, and other cases and variants are left out."""
+    rows = [
+        Row(BEST_CASE, "smartgw", cpu_us=30.0),
+        Row(VARIED, "smartgw", cpu_us=60.0, cpu_us_min=50.0, cpu_us_max=70.0),
+        Row(VARIED, "nginx", cpu_us=20.0),
+        Row(VARIED, "smartgw_nolog", cpu_us=55.0),
+        Row(DIRECT, "smartgw", cpu_us=25.0),
+    ]
+    chart = plot.svg(rows)
+    _, *bars = ET.fromstring(chart).iter("{http://www.w3.org/2000/svg}rect")
+    assert [bar.get("width") for bar in bars] == ["60", "180", "90"]
+    assert chart.index("Varied traffic") < chart.index("60 (3.0x)") < chart.index("Best case")
+    assert "busy machine" not in chart
+    assert "busy machine" in plot.svg([replace(rows[0], noisy=True)])
     assert ET.fromstring(plot.svg([])) is not None
+
+
+@pytest.fixture
+def chart_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
+    """Redirect the benchmark to a copy of the real page and to a chart that does not exist yet."""
+    page = Path(shutil.copy(bench.PAGE, tmp_path))
+    picture = tmp_path / "chart.svg"
+    monkeypatch.setattr(bench, "PAGE", page)
+    monkeypatch.setattr(bench, "PICTURE", picture)
+    return page, picture
+
+
+def test_publishing_the_chart_keeps_the_other_results(chart_files: tuple[Path, Path]) -> None:
+    page, picture = chart_files
+    other_results = page.read_text().partition(report.BEGIN)[2]
+    assert bench.publish_chart(CHART_ROWS, {"data path": "compiled"}, "A test run.")
+    chart_tables, _, rest = page.read_text().partition(report.BEGIN)
+    assert "A test run. data path: compiled." in chart_tables
+    assert f"| {VARIED} | 50.0 |" in chart_tables
+    assert rest == other_results
+    assert picture.read_text() == plot.svg(CHART_ROWS)
+
+
+@pytest.mark.parametrize(
+    ("rows", "data_path", "reason"),
+    [
+        (CHART_ROWS, "as Python (no compiler)", "not compiled"),
+        (CHART_ROWS[1:], "compiled", "nginx was not measured"),
+        ([replace(CHART_ROWS[0], errors=3), *CHART_ROWS[1:]], "compiled", "nginx had 3 errors"),
+    ],
+)
+def test_misleading_results_are_not_published(
+    chart_files: tuple[Path, Path],
+    capsys: pytest.CaptureFixture[str],
+    rows: list[Row],
+    data_path: str,
+    reason: str,
+) -> None:
+    page, picture = chart_files
+    before = page.read_text()
+    assert not bench.publish_chart(rows, {"data path": data_path}, "A test run.")
+    assert reason in capsys.readouterr().err
+    assert page.read_text() == before
+    assert not picture.exists()
+
+
+def test_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    say("round 1")
+    say("round 2")
+    say("", lasting=True)
+    assert capsys.readouterr() == ("", "round 1\nround 2\n")
+
+
+@pytest.mark.needs("wrk")
+async def test_wrk_sends_different_headers_in_every_varied_request(tmp_path: Path) -> None:
+    """12.7: no request can be answered from the cache of header blocks."""
+    (case,) = (case for case in CASES if case.name == VARIED)
+    script = tmp_path / "varied.lua"
+    script.write_text(case_script(case))
+    wanted = 5_000
+    received: asyncio.Future[list[bytes]] = asyncio.get_running_loop().create_future()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # wrk opens and closes one connection without a request to probe the address.
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
+            heads = []
+            for _ in range(wanted):
+                heads.append(await reader.readuntil(b"\r\n\r\n"))
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            server.close()
+            received.set_result(heads)
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        with Load(replace(case, connections=1), port, 60, script):
+            heads = await asyncio.wait_for(received, 60)
+    request_lines, header_blocks = zip(*(head.split(b"\r\n", 1) for head in heads), strict=True)
+    assert len(set(request_lines)) == len(set(header_blocks)) == wanted
+    assert all(line.startswith(f"GET {VARIED_PATH}".encode()) for line in request_lines)
+    for name in (b"Host:", b"User-Agent:", b"Cookie:", b"Referer:", b"traceparent:"):
+        assert all(block.count(name) == 1 for block in header_blocks)
+
+
+@pytest.mark.needs("nginx")
+def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
+    """12.7: the ETag, request ID, cookie and body length change."""
+    port = free_port()
+    command = nginx_command(tmp_path, upstream_conf(tmp_path, port, signer=free_port()))
+    responses = []
+    with (
+        subprocess.Popen(command) as nginx,
+        contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=30)) as client,
+    ):
+        try:
+            wait_until((tmp_path / "nginx.pid").exists, what="nginx")
+            for _ in range(200):
+                client.request("GET", f"{VARIED_PATH}items/1")
+                response = client.getresponse()
+                responses.append((response.headers, len(response.read())))
+        finally:
+            nginx.terminate()
+    for name in ("ETag", "X-Request-Id", "Set-Cookie"):
+        assert len({headers[name] for headers, _ in responses}) == len(responses)
+    sizes = {size for _, size in responses}
+    assert sizes <= set(VARIED_SIZES)
+    assert len(sizes) > 20
 
 
 def test_the_history_has_one_column_for_each_release() -> None:
@@ -223,7 +358,8 @@ def test_names_choose_cases_and_proxies() -> None:
 
 
 @pytest.mark.parametrize(
-    "argv", [["get-2k"], ["--rounds", "0"], ["--seconds", "61"], ["--docs", "nginx"]]
+    "argv",
+    [["get-2k"], ["--rounds", "0"], ["--seconds", "61"], ["--docs", "nginx"], ["--chart", "nginx"]],
 )
 def test_wrong_usage_is_refused(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: exit code 2, and what would be right."""
