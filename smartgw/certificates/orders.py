@@ -143,8 +143,10 @@ class CertificateOrders:
         """Apply the gateway's hostnames from changed settings."""
         settings = self._settings()
         own = {site.names[0]: site for site in own_sites(settings.base_domains, settings.hostnames)}
+        removed = self._own.keys() - own.keys()
         self._own = own
-        for name in own:
+        # A removed name that kept its renewal time would have its certificate deleted at that time.
+        for name in (*own, *removed):
             self._plan(name)
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:

@@ -102,7 +102,8 @@ class RenewalWindows:
         try:
             account = await self._authorities.account(record.authority)
             window, again = await in_thread(lambda: account.renewal_window(id))
-            span = (0, 0) if window is None else (window.start, window.end)
+            # A time before 1970 would make the record unreadable, and its certificate with it.
+            span = (0, 0) if window is None else (max(0, window.start), max(0, window.end))
             if span != record.window and not record.holder:
                 await self._bucket.write(key, replace(record, window=span).encode(), entry.revision)
         except (OrderFailed, Conflict, StateUnavailable, Locked) as error:

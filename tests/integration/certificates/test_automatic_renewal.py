@@ -1,0 +1,538 @@
+"""Automatic ordering and renewal, through the real wiring with NATS and real CAs (contract 9.3).
+
+No test calls a scheduler. Each one shortens the intervals it depends on and waits for the result.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import dns.message
+import dns.rdatatype
+import dns.rrset
+import pytest
+
+from smartgw.certificates import authorities, orders, renewal_windows, rotation, witnesses
+from smartgw.certificates.held_order import HeldOrder
+from smartgw.certificates.records import CertificateRecord, certificate_key
+from smartgw.certificates.wiring import OrderedCertificates
+from smartgw.config.load import Settings
+from smartgw.gateway_bus import make_bus
+from smartgw.nameserver import Nameserver
+from smartgw.problems.problem import ProblemId, Severity
+from smartgw.state.desired import Desired
+from smartgw.state.durable import Conflict
+from smartgw.state.vault import Vault, make_vault, sealed_by
+from smartgw_certs import account, lease, schedule
+from smartgw_certs.checks import read
+from smartgw_certs.choice import Certificate
+from smartgw_certs.local import SITE_TERM, new_authority
+from smartgw_certs.pending import PendingOrder
+from smartgw_certs.schedule import DAY
+from smartgw_dns.zones.catalog import Catalog
+from tests.support.certs.acme2certifier import Acme2Certifier
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.gateway import identity_of, seed_file
+from tests.support.servers import Nats, free_port
+from tests.support.state_stores import until
+
+BASE_DOMAIN = "apps.localhost"
+NAME = "shop.example.com"
+KEY = certificate_key(NAME)
+PRIVATE_CA_NAME = "shop.test"
+"""No public CA signs this name, so the gateway's private CA does, without any network traffic."""
+
+
+class Gateway:
+    """The certificate service of one gateway, wired as in production.
+
+    Attributes:
+        settings: The current settings. Call `orders.configure()` after replacing them.
+        files: The operator's certificates from `certs.files`.
+        pending: The orders whose challenges the gateway currently answers, by record key.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        vault = make_vault(settings)
+        assert vault is not None
+        self.settings = settings
+        self.files: list[Certificate] = []
+        self.pending: dict[str, PendingOrder | None] = {}
+        no_zones = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
+        self.service = OrderedCertificates(
+            settings=lambda: self.settings,
+            vault=vault,
+            make_bus=partial(make_bus, settings, "certificates", lambda: None),
+            nameserver=lambda: no_zones,
+            desired=Desired,
+            brought=lambda: self.files,
+            serve=self._serve,
+            shown=lambda: lambda: True,
+        )
+        self.orders = self.service.orders
+        self.bucket = self.service._bucket
+
+    def _serve(self, _records: Path, changes: Mapping[str, PendingOrder | None]) -> None:
+        self.pending.update(changes)
+
+    def record(self, name: str = NAME) -> CertificateRecord:
+        """Return the stored record, or an empty record if there is none."""
+        key = certificate_key(name)
+        entry = self.bucket.records.get(key)
+        if entry is None or entry.value is None:
+            return CertificateRecord((name,))
+        return CertificateRecord.decode(key, entry.value)
+
+    async def wait_for(
+        self, condition: Callable[[CertificateRecord], object], name: str = NAME
+    ) -> CertificateRecord:
+        """Wait until the stored record meets a condition, and return the record."""
+        await until(lambda: condition(self.record(name)))
+        return self.record(name)
+
+    async def certificate(
+        self, name: str = NAME, *, after: CertificateRecord | None = None
+    ) -> CertificateRecord:
+        """Wait for the first certificate, or for one that replaces `after`."""
+        previous = "" if after is None else after.id
+        return await self.wait_for(lambda record: record.id not in ("", previous), name)
+
+    async def store(self, record: CertificateRecord) -> None:
+        """Write a record as another gateway would, and wait until this gateway has seen it."""
+        key = certificate_key(record.names[0])
+        await until(lambda: self.bucket.loaded)
+        revision = await self.bucket.write(key, record.encode(), self.bucket.revision(key))
+        await until(lambda: self.bucket.known[1] >= revision)
+
+    async def listed(self, name: str = NAME) -> dict[str, Any]:
+        """Return what the API reports for a name."""
+        return next(entry for entry in await self.orders.listed() if entry["name"] == name)
+
+    def serve_hostnames(self, *hostnames: str) -> None:
+        """Change the gateway's hostnames, as a configuration reload does."""
+        self.settings = self.settings.model_copy(update={"hostnames": hostnames})
+        self.orders.configure()
+
+    def problems(self, name: str = NAME) -> dict[ProblemId, Any]:
+        faults = self.service.faults()
+        return {fault.id: fault for fault in faults if fault.facts.get("name") == name}
+
+
+class Fleet:
+    """Gateways that share a NATS server and a DNS resolver.
+
+    Attributes:
+        resolves: Whether hostnames have an address. If not, the check before an order fails.
+    """
+
+    def __init__(self, nats: Nats) -> None:
+        self.resolves = True
+        self.resolver = Resolver(self._answer)
+        self.running: list[Gateway] = []
+        self._nats = nats
+
+    def _answer(self, query: dns.message.Message) -> dns.message.Message:
+        if not self.resolves:
+            return missing(query)
+        answer = dns.message.make_response(query, recursion_available=True)
+        question = query.question[0]
+        if question.rdtype == dns.rdatatype.A:
+            answer.answer.append(dns.rrset.from_text(question.name, 0, "IN", "A", "127.0.0.1"))
+        return answer
+
+    async def start(
+        self,
+        *cas: Pebble | Acme2Certifier,
+        hostnames: Sequence[str] = (NAME,),
+        name: str = "first",
+        keys: Sequence[str] = ("vault",),
+    ) -> Gateway:
+        """Start a gateway that orders from `cas`, or from its private CA if there are none."""
+        certs: dict[str, object] = {"authorities": [ca.directory for ca in cas] or ["local"]}
+        for ca in cas:
+            if isinstance(ca, Pebble):
+                certs["authority_ca"] = ca.ca_file
+        key_files = [seed_file(self._nats.folder / f"{key}.seed", key) for key in keys]
+        host, port = self.resolver.address
+        settings = Settings.model_validate(
+            {
+                "cluster": "east",
+                "gateway": name,
+                "base_domains": [BASE_DOMAIN],
+                "hostnames": hostnames,
+                "bus": {"servers": [self._nats.url]},
+                "domains": {"resolvers": [f"{host}:{port}"]},
+                "host_networks": ["127.0.0.0/8"],
+                "vault": dict(zip(("key_file", "second_key_file"), key_files, strict=False)),
+                "certs": certs,
+            }
+        )
+        gateway = Gateway(settings)
+        self.running.append(gateway)
+        await gateway.service.start()
+        return gateway
+
+    async def stop(self, gateway: Gateway) -> None:
+        self.running.remove(gateway)
+        await gateway.service.stop()
+
+
+@pytest.fixture
+async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
+    monkeypatch.setattr(orders, "SPREAD", 0.05)
+    async with Nats(jetstream=True) as nats:
+        fleet = Fleet(nats)
+        with contextlib.closing(fleet.resolver):
+            yield fleet
+            for gateway in [*fleet.running]:
+                await fleet.stop(gateway)
+
+
+@pytest.fixture(scope="module")
+def pebble() -> Iterator[Pebble]:
+    """A CA without renewal information that accepts every challenge."""
+    with Pebble(PEBBLE_VA_ALWAYS_VALID="1") as server:
+        yield server
+
+
+def set_renewal_info(ca: Acme2Certifier, **options: object) -> None:
+    """Change the renewal windows (ARI) that a CA suggests from its next start on."""
+    config = ca.folder / "acme_srv.cfg"
+    others = config.read_text().partition("[Renewalinfo]")[0]
+    lines = "".join(f"{name}: {value}\n" for name, value in options.items())
+    config.write_text(f"{others}[Renewalinfo]\n{lines}")
+
+
+def issue(name: str, *, age: float) -> tuple[bytes, bytes]:
+    """Return the chain and key of an operator's certificate. `age` is a fraction of its life."""
+    issued_at = time.time() - age * SITE_TERM.total_seconds()
+    return new_authority("operator", name, issued_at).sign([name], issued_at)
+
+
+def life_fraction(record: CertificateRecord, moment: float) -> float:
+    return (moment - record.not_before) / (record.not_after - record.not_before)
+
+
+# ---- renewal by time ----
+
+
+async def test_renewal_is_planned_with_a_third_of_the_lifetime_left(
+    fleet: Fleet, pebble: Pebble
+) -> None:
+    """Two gateways place one order between them and plan the same renewal time."""
+    orders_before = pebble.orders()
+    gateways = [await fleet.start(pebble, name=name) for name in ("first", "second")]
+    planned = set()
+    for gateway in gateways:
+        record = await gateway.certificate()
+        await until(lambda: NAME not in gateway.orders._attempts)  # noqa: B023 - awaited here
+        listed = await gateway.listed()
+        assert listed["state"] == "valid"
+        assert 0.599 < life_fraction(record, listed["next_at"]) < 0.667
+        assert gateway.pending.get(KEY) is None
+        assert not gateway.problems()
+        planned.add(listed["next_at"])
+    assert len(planned) == 1
+    assert pebble.orders() == orders_before + 1
+
+
+async def test_a_short_lived_certificate_is_renewed_repeatedly(fleet: Fleet) -> None:
+    ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
+    ca._settings["certificateValidityPeriod"] = 10
+    async with ca:
+        gateway = await fleet.start(ca)
+        first = await gateway.certificate()
+        second = await gateway.certificate(after=first)
+        third = await gateway.certificate(after=second)
+    assert first.not_after < second.not_after < third.not_after
+    assert third.issues[:-1] == second.issues
+
+
+async def test_an_uploaded_certificate_is_replaced_only_in_its_last_sixth(fleet: Fleet) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[name])
+    await gateway.certificate(name)
+
+    await gateway.orders.bring(name, *issue(name, age=0.75))
+    uploaded = await gateway.wait_for(lambda record: record.by_operator, name)
+    next_at = (await gateway.listed(name))["next_at"]
+    assert life_fraction(uploaded, next_at) == pytest.approx(5 / 6, abs=0.001)
+
+    await gateway.orders.bring(name, *issue(name, age=0.9))
+    await gateway.wait_for(lambda record: record.authority == "local", name)
+
+
+async def test_a_name_gets_a_certificate_when_its_file_no_longer_covers_it(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(orders, "COVERED", 0.1)
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[])
+    gateway.files = [read(*issue(name, age=0.5), time.time())]
+    gateway.serve_hostnames(name)
+    await until(lambda: gateway.orders._reason(name) == "covered")
+    assert not gateway.record(name).chain
+    assert not gateway.problems(name)
+
+    gateway.files = [read(*issue(name, age=0.9), time.time())]
+    await gateway.certificate(name)
+    assert (await gateway.listed(name))["reason"] is None
+
+
+async def test_an_unused_certificate_is_kept_until_30_days_after_it_expires(fleet: Fleet) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[name])
+    record = await gateway.certificate(name)
+
+    gateway.serve_hostnames()
+    assert gateway.orders._planned[name] == record.not_after + 30 * DAY
+
+    await gateway.store(replace(record, not_after=int(time.time()) - 30 * DAY + 1))
+    await gateway.wait_for(lambda record: not record.chain, name)
+
+
+# ---- renewal information (ARI) ----
+
+
+async def test_the_ca_moves_a_renewal_forward(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gateway keeps polling, because a CA moves the window of a certificate it will revoke."""
+    monkeypatch.setattr(account, "MINUTE", 1)
+    monkeypatch.setattr(renewal_windows, "HOUR", 0.2)  # the CA is down while it restarts
+    monkeypatch.setattr(schedule, "HOUR", 1)  # the minimum time between two certificates
+    ca = Acme2Certifier()
+    set_renewal_info(
+        ca, renewalthreshold_pctg=20, renewal_window_duration=DAY, retry_after_timeout=1
+    )
+    async with ca:
+        gateway = await fleet.start(ca)
+        first = await gateway.wait_for(lambda record: any(record.window))
+        start, end = first.window
+        assert life_fraction(first, start) == pytest.approx(0.2, abs=0.01)
+        assert end == start + DAY
+        assert start <= (await gateway.listed())["next_at"] <= end
+
+        ca.kill()
+        set_renewal_info(ca, renewalthreshold_pctg=-10, renewal_window_duration=DAY)
+        await ca.start_async()
+        await gateway.certificate(after=first)
+        assert [order.get("replaces") for order in ca.orders()[:2]] == [None, first.id]
+
+
+async def test_a_window_before_1970_does_not_corrupt_the_record(fleet: Fleet) -> None:
+    """Records cannot hold negative times, and an unreadable record loses its certificate."""
+    ca = Acme2Certifier()
+    set_renewal_info(ca, renewalthreshold_pctg=-50_000)
+    async with ca:
+        gateway = await fleet.start(ca)
+        record = await gateway.wait_for(lambda record: any(record.window))
+        assert record.window == (0, record.not_after)
+        assert len(ca.orders()) == 1
+
+
+# ---- failures ----
+
+
+async def test_the_second_ca_is_used_after_three_failures(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schedule, "WAITS", (1,))
+    failing = Pebble(dns_port=fleet.resolver.address[1])
+    failing.look_at(free_port())  # nothing answers the challenge there
+    async with failing, Acme2Certifier() as second:
+        gateway = await fleet.start(failing, second)
+        record = await gateway.certificate()
+        assert record.authority == second.directory
+        assert (failing.orders(), len(second.orders())) == (3, 1)
+    assert (record.failures, record.reason) == (0, "")
+    assert len(record.lately) == 3, "failures count toward the hourly limit after a success too"
+
+
+async def test_orders_pause_while_the_ca_is_down_and_then_resume(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """9.6: an outage is not a failure of the name."""
+    monkeypatch.setattr(orders, "LONGEST_REST", 0.5)
+    monkeypatch.setattr(orders, "AGAIN", 0.1)
+    ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
+    gateway = await fleet.start(ca)
+    await until(lambda: gateway.orders._resting[1] >= 2)
+    record = gateway.record()
+    assert "cannot be reached" in record.reason
+    assert (record.failures, record.lately) == (0, ())
+    assert ProblemId.CERTIFICATE_MISSING in gateway.problems()
+
+    async with ca:
+        await gateway.certificate()
+        await until(lambda: gateway.orders._resting[1] == 0)
+    assert not gateway.problems()
+
+
+async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Fleet) -> None:
+    other = "other.example.com"
+    ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
+    gateway = await fleet.start(ca, hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)  # any success ends a pause, so this one comes first
+    gateway.serve_hostnames(NAME)
+    await until(lambda: gateway.orders._resting[1])
+    async with ca:
+        gateway.serve_hostnames(NAME, other)
+        await asyncio.sleep(0.3)  # several times the delay before a first order
+        assert ca.orders() == 0
+        assert (
+            "all orders wait" in gateway.problems(other)[ProblemId.CERTIFICATE_MISSING].facts["why"]
+        )
+
+        assert await gateway.orders.renew(NAME)
+        await gateway.certificate()
+        await gateway.certificate(other)
+
+
+async def test_account_registration_is_retried(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CAA records may have to name the account before the first order."""
+    monkeypatch.setattr(authorities, "_AGAIN", 0.1)
+    ca = Pebble()
+    gateway = await fleet.start(ca, hostnames=[])
+    await until(lambda: gateway.orders.authorities._accounts)
+    async with ca:
+        await until(lambda: ca.directory in gateway.orders.authorities.urls())
+
+
+async def test_a_failed_check_is_repeated_without_placing_an_order(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schedule, "FIRST_LOOK", 1)
+    fleet.resolves = False
+    orders_before = pebble.orders()
+    gateway = await fleet.start(pebble)
+    record = await gateway.wait_for(lambda record: record.looks >= 2)
+    assert "has no address" in record.reason
+    assert (record.failures, pebble.orders()) == (0, orders_before)
+
+    fleet.resolves = True
+    await gateway.certificate()
+
+
+async def test_a_manual_renewal_skips_the_check_that_failed(fleet: Fleet, pebble: Pebble) -> None:
+    fleet.resolves = False
+    gateway = await fleet.start(pebble)
+    await gateway.wait_for(lambda record: record.looks and not record.holder)
+    assert not await gateway.orders.renew("unknown.example.com")
+    assert await gateway.orders.renew(NAME)
+    first = await gateway.certificate()
+
+    assert await gateway.orders.renew(NAME)
+    await gateway.certificate(after=first)
+
+
+@pytest.mark.parametrize(
+    ("days_left", "expected"),
+    [
+        (16, {}),
+        (14, {ProblemId.CERTIFICATE_EXPIRING: None}),
+        (-1, {ProblemId.CERTIFICATE_EXPIRING: Severity.CRITICAL}),
+    ],
+)
+async def test_an_overdue_renewal_is_reported(
+    fleet: Fleet, days_left: int, expected: dict[ProblemId, Severity | None]
+) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[name])
+    record = await gateway.certificate(name)
+    now = int(time.time())
+    not_after = now + days_left * DAY
+    overdue = replace(
+        record,
+        not_before=not_after - 90 * DAY,
+        not_after=not_after,
+        failures=4,
+        failed_at=now,
+        reason="unauthorized",
+    )
+    await gateway.store(overdue)
+    problems = gateway.problems(name)
+    assert {problem: fault.severity for problem, fault in problems.items()} == expected
+    for fault in problems.values():
+        assert "unauthorized; next attempt at" in fault.facts["why"]
+
+
+# ---- several gateways ----
+
+
+async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[])
+    await gateway.store(CertificateRecord((name,), holder="dead"))
+    entry = gateway.bucket.records.get(certificate_key(name))
+    assert entry is not None
+    gateway.serve_hostnames(name)
+    assert (await gateway.listed(name))["next_at"] == entry.time + 60
+    with pytest.raises(Conflict):
+        await gateway.orders.renew(name)
+
+    monkeypatch.setattr(orders, "LOST_AFTER", 1.0)
+    monkeypatch.setattr(lease, "LOST_AFTER", 1.0)
+    await gateway.store(CertificateRecord((name,), holder="dead"))
+    assert not (await gateway.certificate(name)).holder
+
+
+async def test_a_slow_order_renews_its_lease_and_releases_it_on_shutdown(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(HeldOrder.keep, "__defaults__", (0.05,))
+    observer = await fleet.start(pebble, hostnames=[], name="observer")
+    pebble.freeze()
+    try:
+        gateway = await fleet.start(pebble)
+        await observer.wait_for(lambda record: record.holder == "first")
+        await until(lambda: observer.pending.get(KEY) == PendingOrder((NAME,), {}))
+        for _ in range(3):
+            revision = observer.bucket.revision(KEY)
+            await until(lambda: observer.bucket.revision(KEY) > revision)  # noqa: B023 - awaited
+        await fleet.stop(gateway)
+        await observer.wait_for(lambda record: not record.holder)
+    finally:
+        pebble.thaw()
+
+
+async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(witnesses, "PRESENT", 0.05)
+    gateway = await fleet.start(hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)
+    key = witnesses._key("first")
+    for _ in range(5):
+        revision = gateway.bucket.revision(key)
+        await until(lambda: gateway.bucket.revision(key) > revision)  # noqa: B023 - awaited here
+
+
+async def test_private_keys_are_encrypted_again_after_a_key_rotation(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rotation, "_EVERY", 0.05)
+    name = PRIVATE_CA_NAME
+    old = await fleet.start(hostnames=[name], keys=["old"])
+    before = await old.certificate(name)
+    await fleet.stop(old)
+
+    gateway = await fleet.start(hostnames=[name], keys=["new", "old"])
+    await until(lambda: gateway.orders.second_key_secrets == 0)
+    after = gateway.record(name)
+    assert after.id == before.id
+    assert sealed_by(after.key) != sealed_by(before.key)
+    key = certificate_key(name)
+    private_key = Vault([identity_of("old")]).open(key, before.key)
+    assert Vault([identity_of("new")]).open(key, after.key) == private_key
