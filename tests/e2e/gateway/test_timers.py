@@ -1,0 +1,52 @@
+"""Timers of a real gateway process, which have to fire without any request or reload."""
+
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.generations import metric
+from tests.support.tunnel_hosts import DiallingHost
+from tests.support.upstreams import Upstream, serve
+
+
+def test_a_host_loses_its_traffic_when_its_enrollment_expires(
+    cluster: Cluster, gateway: Gateway, make_host: MakeHost
+) -> None:
+    """1.4: the host keeps sending heartbeats, and the enrollment file does not change."""
+    expires = datetime.now(UTC) + timedelta(seconds=20)
+    cluster.enrol(cluster.entry("temporary", ["*"], expires=expires.isoformat()))
+    host = make_host(host_id="temporary")
+    assert gateway.ask(host.hostname).status == 200
+
+    wait_until(lambda: gateway.reason("temporary") == "expired_enrolment")
+    wait_until(lambda: gateway.ask(host.hostname).status != 200)
+
+
+def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
+    cluster: Cluster, gateway: Gateway
+) -> None:
+    """13.7: the connections of a frozen host stay open."""
+    host_id = cluster.new_host_id()
+    url = f"http://127.0.0.1:{gateway.port}"
+    with (
+        closing(Upstream(serve)) as app,
+        DiallingHost(cluster, cluster.new_app(), host_id, app.port, url) as host,
+    ):
+        assert gateway.known(host_id)["tunnels"]
+        host.freeze()
+        wait_until(lambda: not gateway.known(host_id).get("tunnels"))
+        wait_until(lambda: gateway.state(host_id) != "healthy")
+
+
+def test_idle_callers_are_removed_from_the_rate_limit_table(cluster: Cluster) -> None:
+    gateway = cluster.gateway({"rates": {"window": 3.0}})
+
+    def caller_is_counted() -> bool:
+        gateway.ask("unknown.example")
+        return metric(gateway, "smartgw_limit_callers") > 0
+
+    try:
+        wait_until(caller_is_counted)
+        wait_until(lambda: metric(gateway, "smartgw_limit_callers") == 0)
+    finally:
+        gateway.stop()

@@ -1,0 +1,127 @@
+"""Periodic tasks whose logic is tested elsewhere by calling it. Here the timers have to fire."""
+
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from dns.rdatatype import SOA
+
+from smartgw.api.callers import credentials
+from smartgw.api.callers.credentials import IssuerKeys
+from smartgw.zones import upkeep
+from smartgw_dns.dnssec.signed_zone import SignedZone
+from smartgw_dns.dnssec.signing import WEEK
+from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
+from smartgw_hosts.tunnel import connection
+from tests.support.api import issuer
+from tests.support.api.server import serving
+from tests.support.api.zone_stores import with_vault, with_zones
+from tests.support.dns.zones import wire, zone
+from tests.support.hosts.sidecars import sidecar
+from tests.support.hosts.tunnels import HandMadeGateway, dialling
+from tests.support.state_stores import until
+from tests.support.upstreams import Upstream, serve
+
+
+class JwksEndpoint:
+    """A JWKS URL whose response a test can change."""
+
+    def __init__(self, status: int = 200) -> None:
+        self.status = status
+        self.body = issuer.key_set("k1")
+        self.application = web.Application()
+        self.application.router.add_get("/jwks", self._respond)
+
+    async def _respond(self, _request: web.Request) -> web.Response:
+        return web.Response(body=self.body, status=self.status)
+
+
+async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """10.2: only polling notices a removed key, because a known key never triggers a fetch."""
+    monkeypatch.setattr(credentials, "URL_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(credentials, "RETRY_SECONDS", 3_600.0)
+    endpoint = JwksEndpoint()
+    async with serving(endpoint.application) as address:
+        source = IssuerKeys(issuer.NAME, file=None, url=f"http://{address}/jwks")
+        source.start()
+        try:
+            await until(lambda: set(source.keys.named) == {"k1"})
+            endpoint.body = issuer.key_set("k2")
+            await until(lambda: set(source.keys.named) == {"k2"})
+        finally:
+            await source.stop()
+
+
+async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """10.2: the retry does not wait for the regular polling interval."""
+    monkeypatch.setattr(credentials, "RETRY_SECONDS", 0.01)
+    endpoint = JwksEndpoint(status=503)
+    async with serving(endpoint.application) as address:
+        source = IssuerKeys(issuer.NAME, file=None, url=f"http://{address}/jwks")
+        source.start()
+        try:
+            await until(lambda: source.fault)
+            endpoint.status = 200
+            await until(lambda: set(source.keys.named) == {"k1"} and not source.fault)
+        finally:
+            await source.stop()
+
+
+async def test_a_signed_zone_is_signed_again_every_week(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """8.9: without any write to the zone."""
+    monkeypatch.setattr(upkeep, "_TICK", 0.01)
+    _, nameserver = with_zones(with_vault(tmp_path))
+    origin = wire("a.z.")
+    now = time.time()
+    nameserver.keys.wall = lambda: now
+
+    def signatures_expire_at() -> int:
+        served = nameserver.zones.catalog.find(origin, SOA)
+        return served.signer.validity[1] if isinstance(served, SignedZone) else 0
+
+    try:
+        assert nameserver.store is not None
+        # The parent zone is ours, so checking for the DS record needs no network.
+        for unsigned in (zone("a NS ns.z.\n"), zone("", "a.z.")):
+            await nameserver.store.put(None, unsigned)
+        await until(lambda: nameserver.zones.version(origin))
+        await nameserver.keys.sign(origin, force=False)
+        await until(signatures_expire_at)
+        first_expiry = signatures_expire_at()
+        now += WEEK
+        await until(lambda: signatures_expire_at() == first_expiry + WEEK)
+        now += WEEK
+        await until(lambda: signatures_expire_at() == first_expiry + 2 * WEEK)
+    finally:
+        await nameserver.stop()
+
+
+def test_the_sidecar_times_out_an_incomplete_request() -> None:
+    """3.11: the periodic sweep finds the expired deadline."""
+    with (
+        closing(Upstream(serve)) as app,
+        sidecar(app.port) as running,
+        running.connect() as client,
+    ):
+        client.send(b"GET / HT")
+        running.grants(HEAD_TIMEOUT)
+        running.clock.ahead += 3_600
+        assert client.answer().status == 408
+
+
+def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """13.7: the connection stays open, as it does when a NAT device forgets it."""
+    gateway = HandMadeGateway()
+    with closing(Upstream(serve)) as app, dialling(gateway, app.port):
+        monkeypatch.setattr(connection, "PING_SECONDS", 1.0)
+        with gateway.tunnel():
+            gateway.downstream().rest()  # returns when the host closes the connection
+            monkeypatch.undo()
+        with gateway.tunnel() as replacement:
+            assert replacement.answer(replacement.request("/")).status == 200
