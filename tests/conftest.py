@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support import nursery
+
 pytest_plugins = ["pytester", "tests.support.fixtures", "tests.support.missing_programs"]
 
 TESTS = Path(__file__).parent
@@ -43,7 +45,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("cov_source"):
         # Coverage cannot trace compiled modules.
-        os.environ["SMARTGW_NATIVE"] = "off"
+        nursery.disable_compiled_modules()
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:

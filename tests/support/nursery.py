@@ -21,8 +21,6 @@ from typing import Any
 
 from tests.support.paths import REPO
 
-MEASURING_COVERAGE = "COVERAGE_PROCESS_CONFIG" in os.environ
-
 _BEFORE_IMPORTS = ("PYTHON", "LD_", "SMARTGW_NATIVE")
 """How the names begin of variables that an interpreter or an import reads: who changes one of them
 needs an interpreter of its own."""
@@ -34,6 +32,17 @@ def _decisive() -> dict[str, str]:
 
 
 _MADE_WITH = _decisive()
+
+
+def measuring_coverage() -> bool:
+    """Not a constant, because pytest-cov can start after this module is imported."""
+    return "COVERAGE_PROCESS_CONFIG" in os.environ
+
+
+def disable_compiled_modules() -> None:
+    """Make the nursery and all later programs run from source. Call before starting any program."""
+    os.environ["SMARTGW_NATIVE"] = "off"
+    _MADE_WITH["SMARTGW_NATIVE"] = "off"
 
 
 def takes(command: Sequence[str]) -> bool:
@@ -163,7 +172,7 @@ def main() -> None:
     assert smartgw.cli.demo
     assert smartgw.cli.serve
     assert tests.support.gateway
-    if MEASURING_COVERAGE:
+    if measuring_coverage():
         os.register_at_fork(after_in_child=_save_coverage_on_signal)
     tempfile.tempdir = None  # each program looks for its own
     asked = socket.socket(fileno=os.dup(0))

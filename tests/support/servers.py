@@ -26,7 +26,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.support.nursery import MEASURING_COVERAGE, Forked, nursery, takes
+from tests.support.nursery import Forked, measuring_coverage, nursery, takes
 
 READY_SECONDS = 90.0
 PATIENCE = 50.0
@@ -237,7 +237,7 @@ class Server(abc.ABC):
 
     def stop(self) -> None:
         """End it at once and remove its files."""
-        if MEASURING_COVERAGE and isinstance(self._process, Forked):
+        if measuring_coverage() and isinstance(self._process, Forked):
             # A killed process cannot save its coverage data. SIGUSR2 saves it first.
             self._process.send_signal(signal.SIGUSR2)
             with contextlib.suppress(subprocess.TimeoutExpired):
