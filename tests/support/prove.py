@@ -1,6 +1,7 @@
 """`./run prove [NAME ...]` lists the acceptance drills, or runs the named ones through pytest."""
 
 import argparse
+import difflib
 import os
 import sys
 import textwrap
@@ -47,8 +48,11 @@ def main(argv: Sequence[str]) -> None:
         return
     if names == ["all"]:
         names = list(DRILLS)
-    if unknown := [name for name in names if name not in DRILLS]:
-        parser.error(f"unknown drill: {', '.join(unknown)}. Run ./run prove to list the drills.")
+    for name in names:
+        if name not in DRILLS:
+            similar = difflib.get_close_matches(name, DRILLS, n=1, cutoff=0.75)
+            hint = f"Did you mean {similar[0]}?" if similar else "Run ./run prove to list them."
+            parser.error(f"unknown drill: {name}. {hint}")
     os.execv(sys.executable, [sys.executable, "-m", "pytest", *pytest_arguments(names)])
 
 

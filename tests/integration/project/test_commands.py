@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import prove
+from tests.support.cases import corpus
 from tests.support.cases.__main__ import RUNNERS
 from tests.support.paths import REPO
 
@@ -41,6 +42,30 @@ def test_prove_rejects_an_unknown_name() -> None:
     result = run("tests.support.prove", "nothing")
     assert result.returncode == 2
     assert "unknown drill: nothing" in result.stderr
+
+
+def test_prove_suggests_a_similar_name(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        prove.main(["versoins"])
+    assert "Did you mean versions?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("pattern", "message"),
+    [("no-such-case", "no file in"), ("*.raw", "not a valid regular expression")],
+)
+def test_a_filter_that_selects_no_case_is_an_error(
+    pattern: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        corpus.main([str(REPO / RUNNERS["http1"][1]), "--only", pattern])
+    assert message in capsys.readouterr().err
+
+
+def test_cases_names_a_missing_input_file() -> None:
+    result = run("tests.support.cases", "routes", RUNNERS["admission"][1])
+    assert result.returncode == 2
+    assert "tables.json does not exist. See tests/data/routes" in result.stderr
 
 
 def test_cases_runs_the_given_folder() -> None:

@@ -26,7 +26,9 @@ def main() -> None:
         "./run cases",
         description="Run cases with known answers. The last line is `N passed, N failed`.",
         epilog=f"examples, which also show each input format:\n{examples}\n"
-        "  ./run cases dns tests/data/dns/queries.tsv --zone tests/data/dns/smart-app.test.zone",
+        "  ./run cases dns tests/data/dns/queries.tsv --zone tests/data/dns/smart-app.test.zone\n"
+        "  ./run cases http1 tests/data/http1 --only chunk\n\n"
+        "`./run cases KIND PATH --help` lists the options of a kind.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("kind", choices=RUNNERS, metavar="KIND", help=", ".join(RUNNERS))
@@ -35,9 +37,14 @@ def main() -> None:
     args = parser.parse_args()
     if not args.path.exists():
         parser.error(f"{args.path} does not exist")
-    module, _ = RUNNERS[args.kind]
+    module, example = RUNNERS[args.kind]
     sys.argv[1:] = [str(args.path), *args.options]
-    runpy.run_module(f"tests.support.cases.{module}", run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module(f"tests.support.cases.{module}", run_name="__main__", alter_sys=True)
+    except FileNotFoundError as error:
+        if not (error.filename and Path(error.filename).is_relative_to(args.path)):
+            raise
+        parser.error(f"{error.filename} does not exist. See {example} for the expected files.")
 
 
 if __name__ == "__main__":

@@ -246,10 +246,20 @@ def lanes(
                 lane.stop()
 
 
+def read_manifest(folder: Path) -> list[Case]:
+    cases: list[Case] = json.loads((folder / "manifest.json").read_text())
+    return cases
+
+
+def matching(cases: Sequence[Case], pattern: str) -> list[Case]:
+    """Return the cases whose file name matches a regular expression."""
+    return [case for case in cases if re.search(pattern, case["file"])]
+
+
 def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False) -> list[Result]:
     """Run the cases of a folder whose file name matches `only`; results in the manifest's order."""
-    cases: list[Case] = json.loads((folder / "manifest.json").read_text())
-    chosen = [case for case in cases if re.search(only, case["file"])]
+    cases = read_manifest(folder)
+    chosen = matching(cases, only)
     results: dict[str, Result] = {}
     waiting = iter(chosen)
     lock = threading.Lock()
@@ -274,15 +284,24 @@ def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print every failure, then the count; 1 when a case failed."""
-    parser = argparse.ArgumentParser(prog="./run cases http1", description=__doc__)
-    parser.add_argument("folder", type=Path, metavar="DIR")
+    parser = argparse.ArgumentParser(
+        prog="./run cases {http1,responses}",
+        description="Send raw HTTP/1 requests or upstream responses through a real gateway.",
+    )
+    parser.add_argument("folder", type=Path, metavar="DIR", help="a folder with manifest.json")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results here")
-    parser.add_argument("--only", default="", metavar="REGEX", help="only files that match")
-    parser.add_argument("--tls", action="store_true", help="clients come by HTTPS")
-    parser.add_argument("--tunnel", action="store_true", help="the host dials the gateway")
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only matching files")
+    parser.add_argument("--tls", action="store_true", help="connect to the gateway over HTTPS")
+    parser.add_argument("--tunnel", action="store_true", help="connect the host through a tunnel")
     options = parser.parse_args(arguments)
     if not (options.folder / "manifest.json").is_file():
         parser.error(f"{options.folder} has no manifest.json")
+    try:
+        chosen = matching(read_manifest(options.folder), options.only)
+    except re.error as error:
+        parser.error(f"--only {options.only!r} is not a valid regular expression: {error}")
+    if not chosen:
+        parser.error(f"no file in {options.folder}/manifest.json matches --only {options.only!r}")
     begun = time.monotonic()
     results = run(options.folder, options.only, tls=options.tls, tunnel=options.tunnel)
     for result in results:

@@ -4,6 +4,7 @@ DIR holds names.tsv, looks.jsonl, verdicts.tsv, lives.jsonl and contests.tsv, as
 does; a file that is missing is left out. Ends with `N passed, N failed`.
 """
 
+import argparse
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -201,11 +202,10 @@ def main(argv: Sequence[str]) -> int:
 
 def run(parts: Sequence[Part], name: str, argv: Sequence[str]) -> int:
     """Run `parts` with the folder that `argv` names, and tell what failed."""
-    if len(argv) != 1:
-        print(f"usage: {name} DIR", file=sys.stderr)
-        return 2
+    parser = argparse.ArgumentParser(name)
+    parser.add_argument("folder", type=Path, metavar="DIR", help="a folder of cases")
+    folder = parser.parse_args(argv).folder
     passed = failed = 0
-    folder = Path(argv[0])
     if not folder.is_dir() or not any(folder.iterdir()):
         print(f"{name}: {folder} is not a folder of cases", file=sys.stderr)
         return 2
