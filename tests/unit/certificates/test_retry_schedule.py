@@ -1,0 +1,50 @@
+"""When a certificate is due again after a failure, an upload or a renewal request (9.2, 9.3)."""
+
+from dataclasses import replace
+
+import pytest
+
+from smartgw.certificates.records import CertificateRecord
+from smartgw_certs.refusals import Consequence, Then
+from smartgw_certs.schedule import DAY, HOUR, MINUTE
+
+NOW = 1_800_000_000
+MISSING = CertificateRecord(("shop.example.com",))
+VALID = replace(MISSING, chain="chain", id="id", not_before=NOW, not_after=NOW + 90 * DAY)
+
+
+def test_failed_checks_back_off_from_five_seconds_to_four_hours() -> None:
+    record = MISSING
+    delays = []
+    for _ in range(30):
+        record = record.unordered("no address", NOW)
+        delays.append(record.next_at(NOW) - NOW)
+    assert delays[:4] == [5, 10, 20, 40]
+    assert delays[-1] == max(delays) == 4 * HOUR
+
+
+def test_failed_orders_back_off_from_one_minute_to_a_day() -> None:
+    record = MISSING
+    delays = []
+    for _ in range(5):
+        record = record.failed("unauthorized", Consequence(Then.LATER), NOW)
+        delays.append(record.next_at(NOW) - NOW)
+    assert delays == [MINUTE, 10 * MINUTE, 100 * MINUTE, DAY, DAY]
+
+
+def test_an_uploaded_certificate_is_due_with_a_sixth_of_its_lifetime_left() -> None:
+    assert replace(VALID, by_operator=True).next_at(NOW) == NOW + 75 * DAY
+
+
+@pytest.mark.parametrize("uploaded", [False, True])
+def test_a_requested_renewal_is_due_immediately(uploaded: bool) -> None:
+    record = replace(VALID, by_operator=uploaded, issues=(NOW,), wanted=True)
+    assert record.next_at(NOW) == NOW
+
+
+@pytest.mark.parametrize(("day", "exempt"), [(59, False), (60, True), (62, True), (63, False)])
+def test_only_a_renewal_inside_the_window_is_exempt_from_rate_limits(
+    day: int, exempt: bool
+) -> None:
+    record = replace(VALID, window=(NOW + 60 * DAY, NOW + 62 * DAY))
+    assert record.renews(NOW + day * DAY) is exempt
