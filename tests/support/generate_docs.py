@@ -10,6 +10,7 @@ when one is out of date. All else in the pages is written by hand.
 import ast
 import json
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -205,9 +206,11 @@ def modules() -> str:
 
 def tracked(root: Path, end: str) -> list[Path]:
     """The files below `root` that are in the repository; without git all that are there."""
-    argv = ["git", "ls-files", str(root)]
-    done = subprocess.run(argv, cwd=REPO, capture_output=True, text=True)
-    found = [REPO / line for line in done.stdout.splitlines()] or list(root.rglob("*"))
+    listed = ""
+    if shutil.which("git"):
+        argv = ["git", "ls-files", str(root)]
+        listed = subprocess.run(argv, cwd=REPO, capture_output=True, text=True).stdout
+    found = [REPO / line for line in listed.splitlines()] or list(root.rglob("*"))
     return sorted(path for path in found if path.suffix == end and path.exists())
 
 

@@ -26,7 +26,7 @@ from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.paths import REPO
-from tests.support.servers import Server
+from tests.support.servers import Server, find_binary
 from tests.support.tenant_gateways import SIGNER, FileSource, Platform, gateway_apart, platform_of
 
 PAGE = REPO / "docs/bundles.md"
@@ -128,10 +128,11 @@ def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gate
 
 def client_certificate(pem: Path, kind: str = "ed25519") -> str:
     """Write a certificate with its key. Return its digest."""
+    openssl = find_binary("openssl")
     pem.touch(0o600)
     request = f"req -x509 -subj /CN=edge -newkey {kind} -nodes -keyout -"
-    pem.write_bytes(subprocess.check_output(["openssl", *request.split()]))
-    der = subprocess.check_output(["openssl", "x509", "-in", pem, "-outform", "DER"])
+    pem.write_bytes(subprocess.check_output([openssl, *request.split()]))
+    der = subprocess.check_output([openssl, "x509", "-in", pem, "-outform", "DER"])
     return sha256(der).hexdigest()
 
 

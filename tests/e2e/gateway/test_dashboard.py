@@ -7,12 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from tests.support.browser import Chromium, Page
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.programs import run
-from tests.support.servers import Nats
+from tests.support.servers import MissingProgram, Nats, find_binary
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import tunnelled
 
@@ -234,12 +232,13 @@ async def test_more_windows_than_the_browser_has_connections(
 
 
 def _axe(folder: Path) -> str:
-    """Return the source of axe-core; the test is skipped where npm cannot fetch it."""
-    command = ["npm", "pack", "--silent", "axe-core@4.14.1", "--pack-destination", str(folder)]
+    """Download axe-core with npm and return its source."""
+    npm = find_binary("npm")
+    command = [npm, "pack", "--silent", "axe-core@4.14.1", "--pack-destination", str(folder)]
     try:
         subprocess.run(command, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError) as error:
-        pytest.skip(f"npm cannot fetch axe-core: {error}")
+    except subprocess.CalledProcessError as error:
+        raise MissingProgram("axe-core", None) from error
     with tarfile.open(next(folder.glob("axe-core-*.tgz"))) as archive:
         file = archive.extractfile("package/axe.min.js")
         assert file is not None

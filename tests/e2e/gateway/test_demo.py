@@ -78,6 +78,7 @@ def test_it_serves_https(demo: Demo) -> None:
     subprocess.run(["sh", "-n", str(demo.folder / "trust.sh")], check=True)
 
 
+@pytest.mark.needs("dig")
 def test_names_of_apps_resolve(demo: Demo) -> None:
     """12.1, 8.4: any app's hostname resolves, by the wire and over HTTP."""
     port = demo.facts()["clusters"][0]["dns"].rpartition(":")[2]

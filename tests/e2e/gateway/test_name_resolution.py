@@ -20,7 +20,7 @@ import pytest
 
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.gateway import Cluster, Gateway, Host, wait_until
-from tests.support.servers import Valkey
+from tests.support.servers import Valkey, find_binary
 
 _IN_NAMESPACE = ("unshare", "--mount", "sh", "-c")
 _MOUNT = 'mount --bind "$0" /etc/resolv.conf'
@@ -79,6 +79,7 @@ def resolv_conf(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What the gateway sees as /etc/resolv.conf."""
     path = tmp_path_factory.mktemp("dns") / "resolv.conf"
     path.touch()
+    find_binary("unshare")
     tried = subprocess.run([*_IN_NAMESPACE, _MOUNT, str(path)], capture_output=True)
     if os.getuid() != 0 or tried.returncode:
         pytest.skip("needs root and a mount namespace: the system asks port 53 only")

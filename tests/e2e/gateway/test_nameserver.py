@@ -95,6 +95,7 @@ def test_what_is_written_is_served_by_every_gateway(cluster: Cluster) -> None:
     wait_until(lambda: address(ports[1]) == "REFUSED")
 
 
+@pytest.mark.needs("dig")
 def test_dig_gets_what_it_asks_for(cluster: Cluster) -> None:
     """8.4: EDNS, cookies, TCP and a bufsize, as everybody's tool sends them."""
     port = free_port()

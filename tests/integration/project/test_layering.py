@@ -263,6 +263,7 @@ def test_io_lists_name_modules_that_exist() -> None:
     assert (DOES_IO | PURE) - names == set()
 
 
+@pytest.mark.needs("git")
 def test_init_files_are_only_in_the_packages() -> None:
     """Layout: a stray dns/__init__.py or tests/dns/__init__.py would shadow dnspython."""
     listed = subprocess.run(

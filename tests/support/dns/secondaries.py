@@ -27,7 +27,7 @@ from smartgw_dns.authority import serial_in
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.servers import PATIENCE, Nats, find_binary, free_port
 
 CATALOG = "catalog.invalid"
 Addresses = Sequence[tuple[str, int]]
@@ -69,7 +69,8 @@ def serial_at(port: int, zone: str) -> int | None:
 def transferred(port: int, zone: str, key: str, serial: int | None = None) -> list[str]:
     """The records of an AXFR, or of an IXFR from `serial`, as `dig` verifies and prints them."""
     kind = "AXFR" if serial is None else f"IXFR={serial}"
-    argv = ["dig", "@127.0.0.1", "-p", str(port), "-y", f"hmac-sha256:{key}:{secret_of(key)}"]
+    argv = [find_binary("dig"), "@127.0.0.1", "-p", str(port)]
+    argv += ["-y", f"hmac-sha256:{key}:{secret_of(key)}"]
     argv += [zone, kind, "+noall", "+answer", "+time=50"]
     lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
     assert not any(line.startswith(";") for line in lines), lines[-3:]

@@ -16,7 +16,7 @@ import dns.rdatatype
 
 from tests.support.dns.servers import system
 from tests.support.dns.zones import wire
-from tests.support.servers import PATIENCE, Server
+from tests.support.servers import PATIENCE, Server, find_binary
 
 
 def zone_faults(zone: str, text: str) -> str:
@@ -43,7 +43,8 @@ def ask_raw(port: int, name: str, rdtype: str, payload: int) -> bytes:
         return sock.recv(65_535)
 
 
-def _run(text: str, *argv: str, always: bool = False) -> str:
+def _run(text: str, program: str, *arguments: str, always: bool = False) -> str:
+    argv = [find_binary(program), *arguments]
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(text)
         file.flush()
