@@ -3,7 +3,7 @@
 `leave`: 10,000 give up their requests beside a download. `node`: 1,500 leave the documentation's
 host in JavaScript. `full`: 1,000 come while all streams are in use. `stalled`: a download beside
 ten that read nothing. `far`: a download and an upload over a long path, beside plain TCP. Prints
-the figure last, and fails where tests/tunnel_checks.py says.
+the figure last, and fails when it misses the limit described in drills.toml.
 """
 
 from __future__ import annotations

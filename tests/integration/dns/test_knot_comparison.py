@@ -1,4 +1,4 @@
-"""Proves on some commands that we answer dig and kdig as Knot does; `python -m tests.prove
+"""Proves on some commands that we answer dig and kdig as Knot does; `./run prove
 dns-beside` takes all."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Proves that we agree with the four servers, on a few zones; `python -m tests.prove dns-oracle`
+"""Proves that we agree with the four servers, on a few zones; `./run prove dns-oracle`
 takes 500."""
 
 import pytest

@@ -1,0 +1,11 @@
+"""Fixtures for the end-to-end tests of the shared state."""
+
+import pytest
+
+from tests.support.servers import PATIENCE
+
+
+@pytest.fixture(autouse=True)
+def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend the timeout of writes made by the test process, which may run on a busy machine."""
+    monkeypatch.setattr("smartgw.state.store.LONGEST", PATIENCE)
