@@ -52,7 +52,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run individually named files in this process, and anything larger in parallel."""
     if all(argument.partition("::")[0].endswith(".py") for argument in config.args):
         return 0
-    return min(WORKERS_PER_CORE * len(os.sched_getaffinity(0)), MAX_WORKERS)
+    workers = min(WORKERS_PER_CORE * len(os.sched_getaffinity(0)), MAX_WORKERS)
+    paths = [config.invocation_params.dir / argument for argument in config.args]
+    if paths and all(path.is_dir() for path in paths):
+        # Each file runs on one worker, so additional workers would only cost startup time.
+        files = sum(1 for path in paths for _ in path.rglob("test_*.py"))
+        workers = min(workers, files)
+    return workers if workers > 1 else 0
 
 
 def pytest_collection() -> None:
