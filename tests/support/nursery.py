@@ -173,6 +173,11 @@ def main() -> None:
     assert smartgw.cli.serve
     assert tests.support.gateway
     if measuring_coverage():
+        import coverage
+
+        # Forks do not report the imports above, and this process exits after the report is made.
+        if current := coverage.Coverage.current():
+            current.save()
         os.register_at_fork(after_in_child=_save_coverage_on_signal)
     tempfile.tempdir = None  # each program looks for its own
     asked = socket.socket(fileno=os.dup(0))

@@ -27,4 +27,9 @@ def test_a_single_file_run_measures_the_gateway_process(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     data = CoverageData(str(data_file))
     data.read()
-    assert data.lines(str(REPO / "smartgw/proxy/proxy.py"))
+    source = REPO / "smartgw/proxy/proxy.py"
+    covered = [source.read_text().splitlines()[n - 1] for n in data.lines(str(source)) or ()]
+    assert any(line.startswith("class ") for line in covered), "import time is not measured"
+    assert any(line.lstrip().startswith("if ") and "self." in line for line in covered), (
+        "requests are not measured"
+    )
