@@ -31,9 +31,9 @@ from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests.e2e.drills import chart
 from tests.e2e.drills.frameworks import APPS, FOLDER
-from tests.integration.project.test_layering import PACKAGES, does_io, module_name
 from tests.support.dns.secondaries import secondary_table
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, seed_file, wait_until
+from tests.support.layering import PACKAGES, does_io, module_name
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 

@@ -505,6 +505,8 @@ class Terminal:
 
     def type(self, line: str, within: float = 60.0) -> tuple[int, str]:
         """Run a line of a page, its ports replaced; exit code and output, 0 in the background."""
+        if re.search(r"\bcurl ", line):
+            find_binary("curl")
         line = self.real(line)
         background = line.rstrip().endswith("&")
         bin = os.path.dirname(self.python)

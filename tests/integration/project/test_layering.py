@@ -1,7 +1,7 @@
 """Structural rules that import-linter cannot express; its contracts are in pyproject.toml.
 
-The main rule is purity: a module uses no I/O, clock or randomness unless it is listed in DOES_IO,
-so new code starts out pure.
+The main rule is purity: a module uses no I/O, clock or randomness unless it is listed in DOES_IO
+(tests/support/layering.py), so new code starts out pure.
 """
 
 import ast
@@ -18,14 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.layering import DOES_IO, PACKAGES, PURE, does_io, module_name
 from tests.support.paths import REPO
 
-PACKAGES = {
-    "smartgw_hosts": REPO / "hosts/smartgw_hosts",
-    "smartgw_dns": REPO / "dns/smartgw_dns",
-    "smartgw_certs": REPO / "certs/smartgw_certs",
-    "smartgw": REPO / "smartgw",
-}
 # Libraries that are optional or slow to load, and so are imported only inside functions.
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
@@ -35,87 +30,6 @@ LAZY_IMPORTS = {
     "smartgw.cli.top": {"textual"},
     "smartgw.domains.public_suffixes": {"publicsuffixlist"},
     "smartgw.plugins.encoders": {"backports", "brotli", "compression"},
-}
-# Modules, or packages with all in them, that do I/O and decide nothing.
-DOES_IO = {
-    "smartgw.__main__",
-    "smartgw.transport",
-    "smartgw.admission.meter",
-    *("smartgw.admission.shared_counters", "smartgw.admission.store_connection"),
-    "smartgw.admission.store_places",
-    *("smartgw.apart", "smartgw.api"),
-    *("smartgw.app", "smartgw.config.certificate_files", "smartgw.certificates"),
-    "smartgw.executor",
-    *("smartgw.changes.acceptance", "smartgw.changes.history", "smartgw.changes.judged_file"),
-    "smartgw.cli",
-    "smartgw.config.load",
-    "smartgw.config.fields",
-    *(
-        "smartgw.domains.public_suffixes",
-        "smartgw.domain_checks.prober",
-        "smartgw.domain_checks.watcher",
-    ),
-    *("smartgw.domain_checks.web_file", "smartgw.domain_checks.wiring"),
-    *("smartgw.demo", "smartgw.descriptors", "smartgw.exhaustion", "smartgw.gateway_bus"),
-    "smartgw.http_client",
-    "smartgw.listeners",
-    *("smartgw.memory", "smartgw.nameserver"),
-    "smartgw.peers.follow",
-    "smartgw.peers.sources",
-    "smartgw.peers.certificate",
-    "smartgw.peers.whereabouts",
-    *("smartgw.installation", "smartgw.native"),
-    "smartgw.plugins.interpreter",
-    *("smartgw.probes.core.answer", "smartgw.probes.look", "smartgw.probes.service"),
-    *("smartgw.rollouts.leader", "smartgw.rollouts.lease"),
-    *("smartgw.rollouts.participant", "smartgw.rollouts.service"),
-    "smartgw.processes",
-    "smartgw.proxy",
-    "smartgw.state",
-    *("smartgw.scratch", "smartgw.trust"),
-    "smartgw.usage.ledger",
-    *("smartgw.wiring", "smartgw.watch"),
-    "smartgw_certs.account",
-    *("smartgw_dns.authority", "smartgw_dns.forwarder", "smartgw_dns.server"),
-    *("smartgw_dns.update", "smartgw_dns.transfers.notifier", "smartgw.zones"),
-    *("smartgw_hosts.agent", "smartgw_hosts.boot", "smartgw_hosts.pinned_tls"),
-    "smartgw_hosts.ownership.source",
-    "smartgw_hosts.write_guard",
-    "smartgw_hosts.bus.client",
-    "smartgw_hosts.bus.connection",
-    "smartgw_hosts.bus.queue",
-    "smartgw_hosts.bus.requests",
-    "smartgw_hosts.bus.user_key",
-    "smartgw_hosts.registry.enrolment_file",
-    "smartgw_hosts.keyfile",
-    "smartgw_hosts.registry.discovery",
-    "smartgw_hosts.middleware",
-    *("smartgw_hosts.protocol.rate_limited_log", "smartgw_hosts.resolver"),
-    "smartgw_hosts.tasks",
-    *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
-    *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
-    "smartgw_hosts.sidecar.upstream",
-    "smartgw_hosts.sidecar.http",
-    "smartgw_hosts.sidecar.raw",
-    *("smartgw_hosts.http.relay", "smartgw_hosts.http.http2_session", "smartgw_hosts.http.writer"),
-    *("smartgw_hosts.http.http2_roles", "smartgw_hosts.tunnel.http2_app"),
-    *("smartgw_hosts.tunnel.agent", "smartgw_hosts.tunnel.connection", "smartgw_hosts.tunnel.dial"),
-}
-# Within a package that does I/O, what is pure all the same.
-PURE = {
-    *("smartgw.transport.headers", "smartgw.proxy.load_balancer", "smartgw.proxy.log_line"),
-    "smartgw.proxy.plugins.circuit",
-    *("smartgw.transport.upstream.fair_queue", "smartgw.proxy.sticky"),
-    "smartgw.transport.upstream.url_health",
-    *("smartgw.transport.websocket", "smartgw.api.models"),
-    "smartgw.api.forms",
-    *("smartgw.apart.portion", "smartgw.apart.taken", "smartgw.state.tenants"),
-    "smartgw.api.page.tables",
-    *("smartgw.certificates.records", "smartgw.certificates.sites"),
-    *("smartgw.routing.names", "smartgw.state.records", "smartgw.state.rule_records"),
-    *("smartgw.state.desired", "smartgw.state.durable", "smartgw.state.jetstream"),
-    *("smartgw.state.zone_records", "smartgw.state.domain_records"),
-    *("smartgw.processes.messages", "smartgw.processes.reload"),
 }
 IO_MODULES = {
     *("asyncio", "io", "logging", "multiprocessing", "os", "random", "secrets", "select"),
@@ -137,12 +51,6 @@ def trees_are_no_garbage() -> Iterator[None]:
     gc.enable()
 
 
-def module_name(package: str, path: Path) -> str:
-    """Return the name that a file of a package is imported under."""
-    parts = path.relative_to(PACKAGES[package]).with_suffix("").parts
-    return ".".join([package, *parts]).removesuffix(".__init__")
-
-
 MODULES = [
     (package, module_name(package, path), path)
     for package, root in PACKAGES.items()
@@ -155,15 +63,6 @@ SOURCES = sorted(
     for path in root.rglob("*.py")
     if "data" not in path.parts
 )
-
-
-def does_io(module: str) -> bool:
-    """Tell whether a module of ours may do I/O."""
-    return _within(module, DOES_IO) and not _within(module, PURE)
-
-
-def _within(module: str, names: set[str]) -> bool:
-    return any(module == name or module.startswith(f"{name}.") for name in names)
 
 
 @functools.cache
