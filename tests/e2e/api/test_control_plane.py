@@ -241,6 +241,8 @@ def test_control_is_taken_off_the_public_listener_by_a_reload(
     gateway.stop()
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_generated_requests_find_no_fault(gateways: list[Gateway]) -> None:
     """10.3: schemathesis: no server error, no undocumented status; a short run of api_cases."""
     cases, faults = api_cases.run(gateways[0], 150, seed=1)

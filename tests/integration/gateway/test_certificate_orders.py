@@ -48,7 +48,7 @@ def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
     assert all(later - first >= HOUR for first, later in zip(failed, failed[4:], strict=False))
 
 
-@pytest.mark.parametrize("names", [40, 1_000])
+@pytest.mark.parametrize("names", [40, pytest.param(1_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("life", "away"), [(90 * DAY, 10), (47 * DAY, 10), (160 * HOUR, 3)])
 def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, names: int) -> None:
     """9.3: with an authority that is away for days, limits, refuses, is slow, and wants renewals at

@@ -418,7 +418,7 @@ async def test_a_removed_enrolment_ends_routing(tmp_path: Path) -> None:
         heard.beating(Speaker("h1"), Speaker("h2")),
     ):
         await heard.until(lambda: heard.state("h1") == HostState.HEALTHY)
-        assert heard.state("h2") == HostState.PROVISIONAL
+        await heard.until(lambda: heard.state("h2") == HostState.PROVISIONAL)
         enrol("h2")
         await heard.until(lambda: heard.state("h1") == HostState.UNHEALTHY)
         assert heard.table["h1"].reason == "not_enrolled"

@@ -32,7 +32,7 @@ def test_drills_name_modules_and_files_that_exist() -> None:
 
 
 def test_prove_runs_only_the_named_drill() -> None:
-    result = run("tests.support.prove", "tunnel-cases")
+    result = run("tests.support.prove", "rollout-cases")
     assert result.returncode == 0, result.stdout
     assert " passed, 0 failed" in result.stdout
     assert "1 passed" in result.stdout.splitlines()[-1]
