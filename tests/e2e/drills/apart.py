@@ -16,7 +16,7 @@ from itertools import chain
 from pathlib import Path
 
 from smartgw.state.records import App
-from tests.e2e.drills.registered import Asked, fill
+from tests.e2e.drills.many_apps import Asked, fill
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.nats_keys import make_key
 from tests.support.servers import Nats

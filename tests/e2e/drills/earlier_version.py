@@ -16,7 +16,7 @@ from pathlib import Path
 
 from smartgw.state import jetstream
 from tests.e2e.drills.machine import cpu
-from tests.e2e.drills.registered import fill
+from tests.e2e.drills.many_apps import fill
 from tests.support.config_changes import apply, call, own, reported, said, saying
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import ask

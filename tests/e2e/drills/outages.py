@@ -24,7 +24,7 @@ from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.servers import Nats
 
-FAKETIME = next(iter(sorted(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))), None)
+FAKETIME = next(iter(sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))), None)
 SLOW_CONSUMERS = 'write_deadline: "200ms"\nmax_pending: 1048576\n'
 CLIENTS = 4
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from infra.release.__main__ import REPORT, build
 from infra.release.artefacts import call, environment
 from smartgw.installation.record import hash_files
-from tests.e2e.project import test_docs
+from tests.support import walkthroughs
 from tests.support.servers import free_port
 
 MOST_SDK_KIB, MOST_GATEWAY_MIB, MOST_SECONDS = 200, 15, 300
@@ -34,15 +34,15 @@ def install(release: Path, python: str, work: Path) -> int:
     """Install as printed, then serve an app and take the tour; 0 if all is within its limits."""
     os.environ.update(PIP_NO_CACHE_DIR="1", CC="false")
     began = time.monotonic()
-    lines = "\n".join(test_docs.shell(test_docs.section("releases.md", "## Install")))
+    lines = "\n".join(walkthroughs.shell(walkthroughs.section("releases.md", "## Install")))
     lines = lines.replace("~", str(work)).replace("python3", python)
     subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
-    test_docs.Terminal.python = str(work / "smartgw/bin/python")
-    test_docs.test_a_gateway_runs_as_the_readme_shows(Path(tempfile.mkdtemp(dir=work)))
+    walkthroughs.Terminal.python = str(work / "smartgw/bin/python")
+    walkthroughs.follow_gateway_setup(Path(tempfile.mkdtemp(dir=work)))
     seconds = time.monotonic() - began
-    demo = test_docs.Demo(Path(tempfile.mkdtemp(dir=work)))
+    demo = walkthroughs.Demo(Path(tempfile.mkdtemp(dir=work)))
     try:
-        test_docs.test_the_tour_of_the_readme_works(demo)
+        walkthroughs.follow_tour(demo)
         print(demo.type("smartgw --version")[1], end="")
         gateways = json.loads(demo.type("smartgw status --json")[1])["gateways"]
         compiled = all(one["status"]["gateway"]["compiled"] for one in gateways)
@@ -66,9 +66,9 @@ def install(release: Path, python: str, work: Path) -> int:
 
 def serve_one_domain(folder: Path) -> None:
     """Type README's `smartgw proxy`, with a local name and free ports. Raises AssertionError."""
-    (line,) = test_docs.shell(test_docs.section("README.md", "## One app at one domain"))
+    (line,) = walkthroughs.shell(walkthroughs.section("README.md", "## One app at one domain"))
     line = line.replace("example.com", "localhost")
-    terminal = test_docs.Terminal(folder)
+    terminal = walkthroughs.Terminal(folder)
     terminal.ports = {port: str(free_port()) for port in ("80", "443", "3000")}
     try:
         terminal.type("python3 -m http.server 3000 --bind 127.0.0.1 &")
@@ -78,7 +78,7 @@ def serve_one_domain(folder: Path) -> None:
         terminal.stop()
 
 
-def join_with_plain_wheel(demo: test_docs.Demo, release: Path, python: str) -> None:
+def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path, python: str) -> None:
     """Serve an app by a sidecar that has no extra. Raises AssertionError."""
     (wheel,) = release.glob("smart_gateway-*-any.whl")
     demo.python = str(environment(python, demo.folder / "plain", wheel))

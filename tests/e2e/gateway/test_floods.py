@@ -1,6 +1,6 @@
 """Slow, silent, greedy and too many: what a gateway does with them, in small.
 
-The same in full, with latencies, are the drills slow, fair, scarce and floods in tests/e2e/drills.
+The drills slow, fair, scarce and floods run the same scenarios at full scale and measure latency.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.drills.clients import Many, addresses
-from tests.e2e.drills.fair import Slow
+from tests.e2e.drills.fair_sharing import Slow
 from tests.e2e.drills.floods import Flooder, messages
 from tests.e2e.drills.machine import MIB, Peak, metrics, resident
-from tests.e2e.drills.scarce import Limited
+from tests.e2e.drills.resource_limits import Limited
 from tests.support.gateway import Cluster, Config, Gateway, Host, wait_until
 from tests.support.raw_http import Answer
 from tests.support.servers import PATIENCE

@@ -1,7 +1,7 @@
 """Ten operators' pages are open at a gateway with 10,000 hosts and 100,000 apps: who notices?
 
-`python -m tests.e2e.drills.pages [--hosts 10000] [--apps 100000] [--seconds 30] [--short]`. Prints
-the latency of traffic without and with them; exit code 1 when it was too much.
+`python -m tests.e2e.drills.dashboard_load [--hosts 10000] [--apps 100000] [--seconds 30]
+[--short]`. Prints the latency of traffic without and with them; exit code 1 when it was too much.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from urllib.parse import quote
 
 from smartgw.state import jetstream
 from tests.e2e.drills.machine import Meter, alone, change, many_files, unharmed
+from tests.e2e.drills.many_apps import apps, fill
 from tests.e2e.drills.many_hosts import HEARTBEAT, Crowd
 from tests.e2e.drills.paced import Paced
-from tests.e2e.drills.registered import apps, fill
 from tests.support.gateway import Cluster, Gateway
 from tests.support.jetstream_api import ask
 from tests.support.servers import Nats

@@ -1,6 +1,6 @@
 """A gateway with 100,000 registered apps: its start, its memory, and what a change costs.
 
-`python -m tests.e2e.drills.registered [--apps 100000] [--hostnames 10] [--workers 1] [--short]`.
+`python -m tests.e2e.drills.many_apps [--apps 100000] [--hostnames 10] [--workers 1] [--short]`.
 Fills a real bucket, starts a gateway on a core of its own, then changes one app after the other,
 reads the whole again, takes in a burst of changes and a bucket restored from a backup, all under
 traffic at a fixed rate. Exit code 1 when it took too much, or a request failed.

@@ -1,8 +1,8 @@
 """One app that does not answer, and one caller that takes all it can get: who else notices?
 
-`python -m tests.e2e.drills.fair [--waiting 1000] [--seconds 15] [--short]`. First 1,000 requests
-from many addresses wait for one slow app, then as many from one address, which also tries again and
-again for more. Prints the latency of other apps; exit code 1 when it rose.
+`python -m tests.e2e.drills.fair_sharing [--waiting 1000] [--seconds 15] [--short]`. First 1,000
+requests from many addresses wait for one slow app, then as many from one address, which also tries
+again and again for more. Prints the latency of other apps; exit code 1 when it rose.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Too little memory, too few descriptors: does the gateway shed, keep what it carries, recover?
 
-`python -m tests.e2e.drills.scarce [--short]`. Three gateways: `limits.memory_mib` of 300, 300 MiB
-of address space (RLIMIT_AS), 256 descriptors. Each is filled with as many half-sent heads or idle
-connections as it takes, while traffic on kept connections goes on. Prints what happened; exit code
-1 when one ended, logged without bound, refused without Retry-After, or did not recover.
+`python -m tests.e2e.drills.resource_limits [--short]`. Three gateways: `limits.memory_mib` of 300,
+300 MiB of address space (RLIMIT_AS), 256 descriptors. Each is filled with as many half-sent heads
+or idle connections as it takes, while traffic on kept connections goes on. Prints what happened;
+exit code 1 when one ended, logged without bound, refused without Retry-After, or did not recover.
 """
 
 from __future__ import annotations

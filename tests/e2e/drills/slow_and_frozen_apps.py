@@ -1,8 +1,9 @@
 """Slow apps, apps that end, and whoever stands still: who answers then (contract 3.7, 5.1).
 
-`python -m tests.e2e.drills.patience [slow] [frozen] [restarts] [--reads 1000] [--seconds 20]
-[--restarts 50]`. Each prints its figure; the last line is that of the last one. Exit code 1 when a
-request failed that need not have, a write came twice, or a slow read ran more than once.
+`python -m tests.e2e.drills.slow_and_frozen_apps [slow] [frozen] [restarts] [--reads 1000]
+[--seconds 20] [--restarts 50]`. Each prints its figure; the last line is that of the last one. Exit
+code 1 when a request failed that need not have, a write came twice, or a slow read ran more than
+once.
 """
 
 from __future__ import annotations
@@ -220,7 +221,13 @@ class App(Server):
     """An app in a process of its own, which writes down what it begins."""
 
     def command(self) -> list[str]:
-        return [sys.executable, "-m", "tests.e2e.drills.patience", "--serve", str(self.port)]
+        return [
+            sys.executable,
+            "-m",
+            "tests.e2e.drills.slow_and_frozen_apps",
+            "--serve",
+            str(self.port),
+        ]
 
     def ready(self) -> bool:
         return True

@@ -1,10 +1,10 @@
 """Does an ordinary day wake anybody? Deploys, restarts and a scanner, while nothing is wrong.
 
-`python -m tests.e2e.drills.noise [--minutes 15] [--short]`. Two clusters of two gateways each share
-the state. In 15 minutes, 100 apps are deployed: both hosts of each restart one after the other,
-every fourth without a word, and its record changes. 20 times a gateway restarts in order. Clients
-use the gateways that a load balancer would, and one client looks for hostnames. Prints the figure
-last; exit code 1 if a gateway listed a critical problem.
+`python -m tests.e2e.drills.false_alarms [--minutes 15] [--short]`. Two clusters of two gateways
+each share the state. In 15 minutes, 100 apps are deployed: both hosts of each restart one after the
+other, every fourth without a word, and its record changes. 20 times a gateway restarts in order.
+Clients use the gateways that a load balancer would, and one client looks for hostnames. Prints the
+figure last; exit code 1 if a gateway listed a critical problem.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A thousand hosts lose the bus at once: does everybody come back, and does the gateway notice?
 
-`python -m tests.e2e.drills.returning [--hosts 1000] [--outages 0 10] [--short]`. The hosts are the
-SDK's, each with its own connection to the bus, in a few processes. Prints how fast they came back;
-exit code 1 when one did not, a host lost its place, or a request failed.
+`python -m tests.e2e.drills.nats_reconnect [--hosts 1000] [--outages 0 10] [--short]`. The hosts are
+the SDK's, each with its own connection to the bus, in a few processes. Prints how fast they came
+back; exit code 1 when one did not, a host lost its place, or a request failed.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Part:
         }
         parent = os.getpid()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.e2e.drills.returning", "--part", json.dumps(plan)],
+            [sys.executable, "-m", "tests.e2e.drills.nats_reconnect", "--part", json.dumps(plan)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,8 +1,8 @@
 """The systemd units: does the gateway work with the system calls that its unit allows?
 
-`python -m tests.e2e.drills.units`. systemd need not run: the drill puts the unit's filter in force
-as systemd does, with libseccomp, and starts a gateway with two workers and a sidecar below it. Two
-more generations take over, as in an upgrade and a rollback. Then the state is restored.
+`python -m tests.e2e.drills.systemd_units`. systemd need not run: the drill puts the unit's filter
+in force as systemd does, with libseccomp, and starts a gateway with two workers and a sidecar below
+it. Two more generations take over, as in an upgrade and a rollback. Then the state is restored.
 """
 
 import ctypes

@@ -1,9 +1,9 @@
 """A gateway with 100,000 certificates in the shared state, of which nobody asks for most.
 
-`python -m tests.e2e.drills.sleeping [--certificates 100000] [--apps 1000]`. A gateway starts before
-they are there, and after; the first names are those of apps. Exit code 1 when it works 1.1x as long
-until it is ready, when a certificate takes more than 3 KiB of memory, or when the first handshake
-with one takes 5 ms more of work.
+`python -m tests.e2e.drills.lazy_certificates [--certificates 100000] [--apps 1000]`. A gateway
+starts before they are there, and after; the first names are those of apps. Exit code 1 when it
+works 1.1x as long until it is ready, when a certificate takes more than 3 KiB of memory, or when
+the first handshake with one takes 5 ms more of work.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from smartgw.state.vault import Vault
 from smartgw_certs.identifier import identifier
 from smartgw_hosts import keyfile
 from tests.e2e.drills.machine import alone, cpu, many_files
-from tests.e2e.drills.registered import fill
+from tests.e2e.drills.many_apps import fill
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.jetstream_api import ask
 from tests.support.servers import Nats, free_port

@@ -1,9 +1,9 @@
 """Testers of TLS and HTTP/2 that others wrote, against a gateway: what do they find?
 
-`python -m tests.e2e.drills.testers sslyze|testssl|h2spec`. sslyze compares it with Mozilla's
-intermediate profile, testssl.sh looks for weaknesses, and h2spec breaks the rules of HTTP/2 at it
-and at nginx. A finding without a reason, in docs/tls.md or below, is a failure. Without the tester
-the drill says so and ends with 0.
+`python -m tests.e2e.drills.external_scanners sslyze|testssl|h2spec`. sslyze compares it with
+Mozilla's intermediate profile, testssl.sh looks for weaknesses, and h2spec breaks the rules of
+HTTP/2 at it and at nginx. A finding without a reason, in docs/tls.md or below, is a failure.
+Without the tester the drill says so and ends with 0.
 """
 
 from __future__ import annotations

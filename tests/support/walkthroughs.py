@@ -1,0 +1,190 @@
+"""Types the commands that the docs show into a terminal, and checks their output."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.support.paths import REPO
+from tests.support.servers import PATIENCE, die_with, find_binary, free_port
+
+
+def read(page: str) -> str:
+    """The text of README.md or of a page in docs/."""
+    return (REPO / page if page == "README.md" else REPO / "docs" / page).read_text()
+
+
+def section(page: str, heading: str) -> str:
+    """What stands below a heading, up to the next one of its level or above."""
+    level = len(heading) - len(heading.lstrip("#"))
+    _, found, rest = f"\n{read(page)}".partition(f"\n{heading}\n")
+    assert found, f"{page}: no {heading!r}"
+    return re.split(rf"^#{{1,{level}}} ", rest, maxsplit=1, flags=re.MULTILINE)[0]
+
+
+class Terminal:
+    """A folder in which lines of pages are typed, with `sh`; `ports`: the real one of each."""
+
+    python = sys.executable
+    """Whose environment has the programs."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.ports: dict[str, str] = {}
+        self.env = dict(os.environ)
+        self.children: list[subprocess.Popen[str]] = []
+
+    def real(self, text: str) -> str:
+        """A text of a page with the real ports."""
+        for port, real in self.ports.items():
+            text = re.sub(rf"(?<=[ :]){port}\b", real, text)
+        return text
+
+    def type(self, line: str, within: float = 60.0) -> tuple[int, str]:
+        """Run a line of a page, its ports replaced; exit code and output, 0 in the background."""
+        if re.search(r"\bcurl ", line):
+            find_binary("curl")
+        line = self.real(line)
+        background = line.rstrip().endswith("&")
+        bin = os.path.dirname(self.python)
+        child = subprocess.Popen(
+            ["sh", "-c", "exec " + line.rstrip().removesuffix("&") if background else line],
+            cwd=self.folder,
+            env=self.env | {"PATH": f"{bin}:{os.environ['PATH']}"},
+            stdout=subprocess.DEVNULL if background else subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+        self.children.append(child)
+        if background:
+            return 0, ""
+        out, _ = child.communicate(timeout=within)
+        return child.returncode, out
+
+    def succeed(self, line: str) -> None:
+        """Run a line until it succeeds: what was started before it may not answer yet."""
+        until = time.monotonic() + PATIENCE
+        while (found := self.type(line))[0]:
+            assert time.monotonic() < until, (line, found)
+            time.sleep(0.5)
+
+    def stop(self) -> None:
+        """End all that was typed, the last first."""
+        for child in reversed(self.children):
+            if child.poll() is None:
+                os.killpg(child.pid, signal.SIGTERM)
+                child.wait(60)
+
+
+class Demo(Terminal):
+    """`./run demo` in a folder of its own, on free ports."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        parent = os.getpid()
+        argv = [self.python, "-m", "smartgw", "demo", "--port", "0", "--dir", f"{folder}/.demo"]
+        self.process = subprocess.Popen(
+            argv,
+            cwd=folder,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+            preexec_fn=lambda: die_with(parent),
+        )
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            if line == "READY\n":
+                break
+        self.cluster, second, _ = json.loads((folder / ".demo/demo.json").read_bytes())["clusters"]
+        (folder / "run").write_text('#!/bin/sh\nexec "$@"\n')
+        (folder / "run").chmod(0o755)
+        self.ports = {
+            "8080": self.cluster["http"].rpartition(":")[2],
+            "8081": second["http"].rpartition(":")[2],
+            "9080": self.cluster["internal"].rpartition(":")[2],
+            "3000": str(free_port()),
+            "9000": str(free_port()),
+        }
+
+    def stop(self) -> None:
+        """End the demo and all that was typed."""
+        super().stop()
+        self.process.terminate()
+        self.process.communicate(timeout=60)
+
+
+def lines(text: str) -> list[str]:
+    """The lines of a shell block, those that go on joined."""
+    return [line for line in text.replace("\\\n", " ").splitlines() if line.strip()]
+
+
+def follow_tour(demo: Demo) -> None:
+    """README, docs/tour.md: each line of the tour does what its page says, as printed."""
+    expected = [
+        ("/echo", r'"method": ?"GET"'),
+        ("8080/counter", r'"count": ?1'),
+        ("8081/counter", r'"count": ?2'),
+        ("smartgw status", r"CLUSTER.*\neast .*1 of 1 ready"),
+        ("smartgw page", r"http://127\.0\.0\.1:\d+/#code="),
+        ("smartgw explain", r"shop"),
+        ("/sse", r"data: "),
+        ("nobody", r"HTTP/1.1 404 .*unknown_host"),
+        ("/readyz", r'"ready":true'),
+        ("smartgw owner", r"shop"),
+        ("apps suspend", r"suspended"),
+        ("apps resume", r"active"),
+        ("wiki", r'"host_id": ?"laptop"'),
+        (".demo/canary.toml", r"in force"),
+        ("beta=1", r'"method": ?"GET"'),
+        ("rules shop --remove", r"no rules"),
+        ("smartgw dig", r"NOERROR.*127\.0\.0\.1"),
+        ("domains add", r"shop\.example\.test is served by shop"),
+        ("Host: shop.example.test", r'"method": ?"GET"'),
+        ("chat.header", r"You said: hello there"),
+        ("smartgw models", r"mirror=chat:1"),
+        ("v1/models", r'"id": "mirror"'),
+        ('"model": "mirror"', r"You said: there hello"),
+    ]
+    typed = shell(section("README.md", "## A tour") + read("tour.md"))
+    assert len(typed) == len(expected)
+    for line, (mark, pattern) in zip(typed, expected, strict=True):
+        assert mark in line
+        endless = "-N" in line
+        code, out = demo.type(line.replace("-N", "-N --max-time 2") if endless else line)
+        assert code == (28 if endless else 0), out
+        assert re.search(pattern, out, re.DOTALL), out
+
+
+def shell(text: str) -> list[str]:
+    """The lines of all shell blocks, as they are typed."""
+    found = re.findall(r"^ *```sh\n(.*?)^ *```", text, re.DOTALL | re.MULTILINE)
+    return [line.strip() for block in found for line in lines(block)]
+
+
+def follow_gateway_setup(tmp_path: Path) -> None:
+    """README: from an empty folder to an app that is served, by the lines that stand there."""
+    page = section("README.md", "## Run a gateway")
+    (text,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    terminal = Terminal(tmp_path)
+    terminal.ports = {port: str(free_port()) for port in ("4222", "3001", "8080", "9000", "9080")}
+    terminal.env = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")} | {
+        "SMARTGW_LISTEN__HTTP": f'["127.0.0.1:{terminal.ports["8080"]}"]',
+        "SMARTGW_LISTEN__INTERNAL": f"127.0.0.1:{terminal.ports['9080']}",
+        "SMARTGW_ENDPOINT": f"127.0.0.1:{terminal.ports['9080']}",
+        "SMARTGW_HOST_BUS": f"nats://127.0.0.1:{terminal.ports['4222']}",
+    }
+    (tmp_path / "smartgw.toml").write_text(terminal.real(text))
+    *typed, ask = shell(page)
+    try:
+        for line in typed:
+            if line.startswith("nats-server"):
+                line = line.replace("-a", f"-p {terminal.ports['4222']} -a")
+            terminal.succeed(line)
+        assert terminal.type(ask) == (0, "hello\n")
+    finally:
+        terminal.stop()
