@@ -1,7 +1,7 @@
 """Selects the records that a gateway apart gets (contract 16.9).
 
-These are the apps of its tenants with their rules, domains, keys, secrets and rollouts, the plugins
-of all apps, and the hosts of its cluster as far as they may serve these apps. All else stays away.
+These are its tenants' records, their apps with rules, domains, keys, secrets and rollouts, the
+plugins of all apps, and the hosts of its cluster as far as they may serve these apps.
 """
 
 from collections import defaultdict
@@ -15,12 +15,14 @@ from smartgw.rollouts.rollout import keys_for
 from smartgw.state.desired import Desired, Skipped, value_of
 from smartgw.state.records import App, RecordKind, encode, key_of, kind_of
 from smartgw.state.rule_records import PLATFORM, rules_key
-from smartgw.tenants.records import Secret
+from smartgw.tenants.records import Secret, Tenant
 from smartgw_hosts.protocol.enrolment import Enrolment, allows
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
-_OF_TENANTS: Final = frozenset((RecordKind.APPS, RecordKind.KEYS, RecordKind.SECRETS))
+_OF_TENANTS: Final = frozenset(
+    (RecordKind.APPS, RecordKind.KEYS, RecordKind.SECRETS, RecordKind.TENANTS)
+)
 _OF_APPS: Final[dict[str, int]] = {
     RecordKind.RULES: 0,
     RecordKind.RULE_PARTS: 0,
@@ -144,7 +146,7 @@ def _tenant(desired: Desired, key: str) -> str | None:
         return tenant if isinstance(tenant, str) else None
     if isinstance(record, App):
         return record.belongs_to
-    return record.tenant if isinstance(record, ApiKey | Secret) else None
+    return record.tenant if isinstance(record, ApiKey | Secret | Tenant) else None
 
 
 def _app_word(key: str) -> str:

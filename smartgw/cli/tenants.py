@@ -19,11 +19,12 @@ proof, and the plugin python, only where a number or a list allows them.
 examples:
   smartgw tenants set acme --apps 10 --routes 50 --plugins headers,limit
   smartgw tenants set acme --apps any
+  smartgw tenants set acme --networks 10.20.0.0/16
   smartgw tenants
 """
 ARGUMENTS = GATEWAY
 _PATH: Final = "/api/v3/tenants"
-_MEMBERS: Final = ("apps", "routes", "hostnames", "plugins")
+_MEMBERS: Final = ("apps", "routes", "hostnames", "plugins", "networks")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -40,6 +41,7 @@ def run(args: argparse.Namespace) -> int:
     where, read = ask_any(gateways, "GET", path)
     before = {} if read.status == 404 else done(read)
     wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
+    wanted["networks"] = wanted["networks"] or []
     condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
     found = done(ask_any([where], "PUT", path, wanted, condition)[1], (200, 201))
     tell(found, _table([found]), as_json=args.json)
@@ -49,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [(one["tenant"], *(_shown(one[name]) for name in _MEMBERS)) for one in tenants]
     nothing = "no tenant has bounds; smartgw tenants set TENANT --apps 10"
-    return listing(("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS"), rows, nothing)
+    return listing(("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS"), rows, nothing)
 
 
 def _shown(bound: int | list[str] | None) -> str:
@@ -64,6 +66,10 @@ def _number(text: str) -> int | None:
 
 def _names(text: str) -> list[str] | None:
     return {"any": None, "none": []}.get(text, text.replace(",", " ").split())
+
+
+def _networks(text: str) -> list[str]:
+    return [] if text == "none" else text.replace(",", " ").split()
 
 
 _TENANT = argument("tenant", metavar="TENANT", help="the tenant's id")
@@ -83,6 +89,13 @@ ACTIONS = {
             **_KEPT,
         ),
         argument("--plugins", metavar="A,B", type=_names, help="which, or any, or none", **_KEPT),
+        argument(
+            "--networks",
+            metavar="CIDR,CIDR",
+            type=_networks,
+            help="networks that its URLs may reach besides public addresses, or none",
+            **_KEPT,
+        ),
     ),
     "remove": action("delete the record of a tenant that has no apps", _TENANT),
 }

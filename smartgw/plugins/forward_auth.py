@@ -16,6 +16,7 @@ from smartgw.rules.document import UpstreamUrl
 from smartgw.rules.form import shown
 from smartgw.rules.paths import may_have_dots
 from smartgw.rules.routed import PluginAnswer, Routed
+from smartgw.tenants.egress import Networks
 from smartgw.transport.headers import VIA
 from smartgw_hosts.http.syntax import is_token, name_as_read
 
@@ -44,11 +45,13 @@ _NOT_SENT: Final = frozenset(
 class AskService(Ask):
     """Sends a GET request to a login service.
 
-    The result is a `PluginAnswer` with all field lines, or UNAVAILABLE.
+    The result is a `PluginAnswer` with all field lines, or UNAVAILABLE. `networks` limits what
+    the URL may reach; see `AppPolicy`.
     """
 
     url: UpstreamUrl
     lines: tuple[bytes, ...]
+    networks: Networks | None = None
 
 
 UNAVAILABLE: Final = "unavailable"
@@ -98,7 +101,9 @@ class ForwardAuthPlugin(Plugin):
         lines.append(b"Via: 1.1 " + _NAME)
         lines.append(b"X-Forwarded-Method: " + request.method)
         lines.append(b"X-Forwarded-Uri: " + request.target)
-        return AskService(self._url, tuple(lines))
+        assert exchange.vhost is not None
+        networks = None if self.of_platform else exchange.vhost.policy.networks
+        return AskService(self._url, tuple(lines), networks)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, PluginAnswer):

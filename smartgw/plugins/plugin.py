@@ -79,9 +79,11 @@ class Plugin(PluginEntry):
 
     Attributes:
         responds: it looks at responses.
+        of_platform: it is one of the operator's plugins for all apps.
     """
 
     responds = False
+    of_platform = False
 
     def __init__(self, settings: PluginForm) -> None:
         """Read the settings. Faults are left in the form."""

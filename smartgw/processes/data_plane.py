@@ -30,6 +30,7 @@ from smartgw.proxy.explain import Explanation, Question
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import Keyring
+from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost, entries_of
 from smartgw.routing.table import (
     AppUpdate,
@@ -41,7 +42,6 @@ from smartgw.routing.table import (
 from smartgw.routing.trial import Trial
 from smartgw.routing.tunnels import TUNNEL, TunnelPlace
 from smartgw.rules.document import OtherUrls
-from smartgw.rules.table import RouteTable
 from smartgw.state.desired import Desired
 from smartgw.state.vault import make_vault
 from smartgw.telemetry.counters import Counters
@@ -366,9 +366,9 @@ class LocalDataPlane:
         self._table.register(known, gone)
         for update in known:
             if isinstance(update, AppUpdate):
-                self._watch_urls(update.app_id, update.policy.rules)
+                self._watch_urls(update.app_id, update.policy)
         for app_id in gone:
-            self._watch_urls(app_id, None)
+            self._watch_urls(app_id, DEFAULT_POLICY)
         self._settling.note(len(updates) + len(gone))
 
     async def follow_trials(self, trials: Sequence[Trial]) -> None:
@@ -388,8 +388,8 @@ class LocalDataPlane:
         filters.side_of = chooser.choose if made else None
         for rollout_id, one in (before | self._trials).items():
             for app_id, app in one.apps.items():
-                rules = app.policy.rules if rollout_id in self._trials else None
-                self._watch_urls(f"{app_id}\0{rollout_id}", rules)
+                policy = app.policy if rollout_id in self._trials else DEFAULT_POLICY
+                self._watch_urls(f"{app_id}\0{rollout_id}", policy)
 
     def follow_keys(self, desired: Desired, key_ids: Iterable[str]) -> None:
         """Apply changed and removed API keys."""
@@ -406,15 +406,16 @@ class LocalDataPlane:
         """Say whether it is too long ago that anyone knew who may call (14.21)."""
         self._callers.stale = stale
 
-    def _watch_urls(self, app_id: str, rules: RouteTable | None) -> None:
+    def _watch_urls(self, app_id: str, policy: AppPolicy) -> None:
         """Have the addresses checked for which the rules of an app want that (15.10)."""
+        rules = policy.rules
         if rules is not None or self._urls is not None:
             upstreams = () if rules is None else rules.upstreams.values()
             hosts = [
                 host
                 for upstream in upstreams
                 if isinstance(upstream, OtherUrls) and upstream.check is not None
-                for host in entries_of(upstream)
+                for host in entries_of(upstream, policy.networks)
             ]
             if hosts or self._urls is not None:
                 self._url_pools().watch(app_id, hosts)

@@ -3,9 +3,11 @@
 import logging
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from smartgw.config.proxies import FROM_PROXIES
 from smartgw.plugins.catalogue import read_plugin
+from smartgw.plugins.plugin import Plugin
 from smartgw.routing.names import canonical_label
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.rules.document import Rules, RulesFault, RulesRefused
@@ -43,6 +45,8 @@ def read_platform(value: object, secrets: Reveal | None = None) -> tuple[PluginE
     form.end()
     if faults:
         raise RulesRefused(*faults)
+    for plugin in plugins:
+        cast("Plugin", plugin).of_platform = True
     return plugins
 
 

@@ -30,6 +30,7 @@ from smartgw.routing.wellknown import is_reserved
 from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.routed import Routed
 from smartgw.rules.table import Missing
+from smartgw.tenants.egress import is_from_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
@@ -120,9 +121,14 @@ class Filters:
         if request.method in _REFUSED_METHODS:
             return Reason.METHOD_NOT_ALLOWED
         via = noted.get(headers.VIA)
-        if via is not None and headers.has_been_at(via, self._pseudonym):
-            return Reason.LOOP_DETECTED
-        return None
+        return Reason.LOOP_DETECTED if via is not None and self._is_loop(via) else None
+
+    def _is_loop(self, via: bytes) -> bool:
+        """Return whether a request has passed this cluster, or was sent to a tenant's URL."""
+        if headers.has_been_at(via, self._pseudonym):
+            return True
+        router = self._router
+        return is_from_tenant(via, router.view.keys, router.snapshot.bases)
 
     def trace(self, exchange: Exchange) -> None:
         """Decide whether the request is traced."""

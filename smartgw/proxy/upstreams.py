@@ -143,6 +143,9 @@ def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> Reque
             target = url.path.encode() + target
         if not keeps:
             host = url.authority.encode()
+        if asked.policy.networks is not None:
+            lines = [*request.lines, cast("HostPool", exchange.link).pools.dialler.tenant_via]
+            request = request.again(request.method, request.target, request.authority, lines)
     elif keeps is False:
         # The client's base domain, or the first one for a custom domain.
         domain = exchange.hostname.partition(b".")[2]

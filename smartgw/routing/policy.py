@@ -9,6 +9,7 @@ from typing import Final
 
 from smartgw.callers.terms import AppTerms
 from smartgw.rules.table import RouteTable
+from smartgw.tenants.egress import Networks
 from smartgw_hosts.http.syntax import is_token
 
 STICKY_COOKIE: Final = b"smartgw_host"
@@ -95,6 +96,8 @@ class AppPolicy:
         plain_http: the app is also served over plain HTTP, without a redirect to HTTPS (9.4).
         rules: its routes and plugins, None without any (15).
         terms: who may call it and what that costs, None if nothing is said (14.1).
+        networks: the networks that its URLs may reach besides public addresses (16.16). None for
+            the platform's own apps, which also reach `host_networks`.
     """
 
     state: AppState = AppState.ACTIVE
@@ -107,6 +110,7 @@ class AppPolicy:
     plain_http: bool = False
     rules: RouteTable | None = None
     terms: AppTerms | None = None
+    networks: Networks | None = None
 
 
 DEFAULT_POLICY = AppPolicy()

@@ -11,6 +11,7 @@ from typing import Final
 from smartgw.routing.persistent_map import PersistentMap
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits
+from smartgw.tenants.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import dns_label
 
@@ -34,6 +35,7 @@ class HostEntry:
         version, region: as the host announces them.
         url, urls: the address of an upstream that is no host, and that upstream (15.9). `address`
             then tells it from all others.
+        networks: what `url` may reach; see `AppPolicy`.
     """
 
     host_id: str
@@ -46,6 +48,7 @@ class HostEntry:
     region: bytes = b""
     url: UpstreamUrl | None = None
     urls: OtherUrls | None = None
+    networks: Networks | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -101,7 +104,7 @@ class VirtualHost:
         if found is None:
             drained: tuple[HostEntry, ...] = ()
             if isinstance(upstream, OtherUrls):
-                hosts = entries_of(upstream)
+                hosts = entries_of(upstream, self.policy.networks)
             else:
                 hosts, drained = _some(self.hosts, upstream), _some(self.drained, upstream)
             found = VirtualHost(
@@ -133,12 +136,15 @@ def _is_one(host: HostEntry, wanted: SomeHosts) -> bool:
     return region is None or fits(region, host.region)
 
 
-def entries_of(urls: OtherUrls) -> tuple[HostEntry, ...]:
+def entries_of(urls: OtherUrls, networks: Networks | None) -> tuple[HostEntry, ...]:
     """Return the entries of an upstream whose addresses are no hosts'."""
     pinned = "" if urls.key is None else urls.key.hex()
+    # A connection is reused only where the same networks are allowed as when it was opened.
+    scope = "" if networks is None else f" [{','.join([str(one) for one in networks])}]"
+    suffix = f"{pinned} {urls.check or ''}{scope}"
     return tuple(
         [
-            HostEntry(str(url), f"{url} {pinned} {urls.check or ''}", None, 1, url=url, urls=urls)
+            HostEntry(str(url), f"{url} {suffix}", None, 1, url=url, urls=urls, networks=networks)
             for url in urls.urls
         ]
     )

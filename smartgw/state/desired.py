@@ -7,14 +7,15 @@ apps claim a name, the record with the lower revision gets it, so all gateways a
 import base64
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from hashlib import blake2b
+from ipaddress import ip_network
 from itertools import islice
 from typing import Final, TypeVar
 
 from smartgw.bundles.checksums import Checksums
 from smartgw.callers.key_records import key_key
-from smartgw.callers.keys import ApiKey
+from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
 from smartgw.routing.policy import UNREADABLE_POLICY
@@ -41,7 +42,7 @@ from smartgw.state.rule_records import (
     rules_part_key,
 )
 from smartgw.state.zone_records import ZoneHead, ZonePart, origin_of_key
-from smartgw.tenants.records import SECRETS, GatewayApart, Secret, secret_key
+from smartgw.tenants.records import SECRETS, GatewayApart, Secret, Tenant, secret_key, tenant_key
 from smartgw.tenants.secret_names import secrets_in
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.tokens import EnrolmentToken
@@ -366,7 +367,11 @@ class Desired:
         served = None if label is None else label.encode()
         rules, tenant = self.rules(app_id), app.tenant or ""
         secrets = self.secrets(app_id) if rules else ()
-        return AppUpdate(app_id, served, exact, app.policy, rules, tenant, secrets)
+        policy = app.policy
+        if rules and app.belongs_to != DEFAULT_TENANT:
+            granted = _networks_in(self.record(tenant_key(tenant)))
+            policy = replace(policy, networks=tuple(map(ip_network, granted)))
+        return AppUpdate(app_id, served, exact, policy, rules, tenant, secrets)
 
     def _unreadable(self, app_id: str) -> AppUpdate | None:
         """Return the update of an app whose record cannot be read, or None without a record.
@@ -460,6 +465,7 @@ class Draft:
         self._keys: set[str] = set()
         self._rollouts = base.rollouts
         self._secrets: set[str] = set()
+        self._regranted: set[str] = set()  # keys of the tenants whose networks changed
         self._written: dict[int, list[str]] = {}
         self.revision, self.lift = base.revision, base.lift
 
@@ -528,6 +534,13 @@ class Draft:
         )
         if self._secrets:
             self._apps.update(desired.using(self._secrets))
+        if self._regranted:
+            # O(n), but only the operator can change a tenant's networks.
+            self._apps.update(
+                head.app_id
+                for head in desired.all_of(RulesHead)
+                if tenant_key(desired.tenant_of(head.app_id) or "") in self._regranted
+            )
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
@@ -566,6 +579,8 @@ class Draft:
             if (app_id := ruled_app(key) or app_of_key(key)) is not None:
                 self._apps.add(app_id)
         before, after = _record(old), _record(new)
+        if _networks_in(before) != _networks_in(after):
+            self._regranted.add(key)
         if _is_listed(after):
             self._listed.put(key, None)
         else:
@@ -621,6 +636,10 @@ class Draft:
     def _seniority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
+
+
+def _networks_in(record: Record | None) -> tuple[str, ...]:
+    return record.networks if isinstance(record, Tenant) else ()
 
 
 def _is_listed(record: Record | None) -> bool:

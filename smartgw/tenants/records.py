@@ -3,8 +3,10 @@
 import hmac
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from hashlib import sha256
+from ipaddress import ip_network
 from typing import Any, Final
 
 from smartgw.tenants.secret_names import check_secret_name
@@ -16,6 +18,7 @@ SECRETS: Final = "secrets"
 GATEWAYS: Final = "gateways"
 MAX_TENANTS: Final = 100
 """Of one gateway apart."""
+MAX_NETWORKS: Final = 64
 BOUNDS: Final = range(1_000_001)
 ROTATION_SECONDS: Final = 86_400
 DIGEST_PATTERN: Final = "[0-9a-f]{64}"
@@ -30,6 +33,7 @@ class Tenant:
         routes: the number of routes of each app.
         plugins: the sorted names of the plugins that its rules may use.
         hostnames: the number of hostnames that each app has without a proof.
+        networks: the networks that its URLs may reach in addition to public addresses.
     """
 
     tenant: str
@@ -37,6 +41,7 @@ class Tenant:
     routes: int | None = None
     plugins: tuple[str, ...] | None = None
     hostnames: int | None = None
+    networks: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
@@ -112,13 +117,36 @@ def gateway_key(gateway: str) -> str:
 
 def read_tenant(members: Mapping[str, Any]) -> Tenant:
     """Parse the stored members of a tenant. Raises ValueError."""
+    members = {"networks": [], **members}
     _check_members(members, Tenant)
     apps, routes, hostnames = (
         None if members[name] is None else _number(members, name, BOUNDS)
         for name in ("apps", "routes", "hostnames")
     )
     plugins = None if members["plugins"] is None else _ids(members, "plugins")
-    return Tenant(check_id("tenant", members["tenant"]), apps, routes, plugins, hostnames)
+    return Tenant(
+        tenant=check_id("tenant", members["tenant"]),
+        apps=apps,
+        routes=routes,
+        plugins=plugins,
+        hostnames=hostnames,
+        networks=read_networks(members["networks"]),
+    )
+
+
+def read_networks(value: object) -> tuple[str, ...]:
+    """Return a list of networks in canonical CIDR notation, sorted. Raises ValueError."""
+    if not isinstance(value, list) or len(value) > MAX_NETWORKS:
+        raise ValueError(f"networks: must be a list of at most {MAX_NETWORKS}")
+    return tuple(sorted({check_network(one) for one in value}))
+
+
+def check_network(text: object) -> str:
+    """Return a network in canonical CIDR notation. Raises ValueError."""
+    if isinstance(text, str) and "%" not in text:
+        with suppress(ValueError):
+            return str(ip_network(text))
+    raise ValueError("must be a network without host bits, such as 10.20.0.0/16")
 
 
 def read_secret(members: Mapping[str, Any]) -> Secret:

@@ -36,6 +36,13 @@ class Ruled(Federation):
         self._marks = count()
         settings = {"upstream": {"tls_ca": str(ca), **upstream}}
         super().__init__(folder, ids, settings=settings, jetstream=True)
+        self.grant("acme", "127.0.0.0/8")
+
+    def grant(self, tenant: str, *networks: str) -> None:
+        """Set the networks that a tenant's URLs may reach, and wait for all gateways."""
+        path = f"/api/v3/tenants/{tenant}?wait=30"
+        status, answer = self.gateways["c1"].internal(path, "PUT", {"networks": networks})
+        assert status in (200, 201), answer
 
     def put(self, path: str, body: object) -> None:
         """Write the record of an app, or its rules."""

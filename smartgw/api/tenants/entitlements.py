@@ -15,7 +15,14 @@ from smartgw.api.records import DurableSource, Records, etag_of, updated_at
 from smartgw.plugins.catalogue import PLUGINS
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.records import RecordKind
-from smartgw.tenants.records import BOUNDS, Tenant, tenant_key
+from smartgw.tenants.records import (
+    BOUNDS,
+    MAX_NETWORKS,
+    Tenant,
+    check_network,
+    read_networks,
+    tenant_key,
+)
 from smartgw_hosts.protocol.ids import check_id
 
 AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
@@ -47,6 +54,12 @@ class TenantWrite(Model):
         default=None,
         examples=[["headers", "limit"]],
         description="Plugins that its rules may use. With null, only the platform adds `python`.",
+    )
+    networks: list[Annotated[str, judged(check_network)]] = Field(
+        default=[],
+        max_length=MAX_NETWORKS,
+        examples=[["10.20.0.0/16"]],
+        description="Networks that the URLs in its rules may reach besides public addresses.",
     )
 
 
@@ -135,7 +148,14 @@ class TenantsApi:
     async def _put(self, call: Call) -> Reply:
         wanted: TenantWrite = call.body
         plugins = None if wanted.plugins is None else tuple(sorted({*wanted.plugins}))
-        tenant = Tenant(_name(call), wanted.apps, wanted.routes, plugins, wanted.hostnames)
+        tenant = Tenant(
+            tenant=_name(call),
+            apps=wanted.apps,
+            routes=wanted.routes,
+            plugins=plugins,
+            hostnames=wanted.hostnames,
+            networks=read_networks(wanted.networks),
+        )
         return await self._records.put(call, tenant, {"tenant": tenant.tenant})
 
     async def _delete(self, call: Call) -> Reply:

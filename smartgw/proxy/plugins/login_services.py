@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import aiohttp
@@ -10,12 +11,11 @@ import aiohttp
 from smartgw.admission.sharing import may_have_more
 from smartgw.http_client import GivenAddresses
 from smartgw.plugins.forward_auth import UNAVAILABLE, AskService
-from smartgw.rules.document import UpstreamUrl
 from smartgw.rules.routed import PluginAnswer
+from smartgw.tenants.egress import Networks
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialler import Dialler
 from smartgw_hosts.http.syntax import LINE_BYTES
-from smartgw_hosts.resolver import is_address
 
 _SECONDS: Final = 5.0
 _STATUSES: Final = range(200, 600)
@@ -27,8 +27,8 @@ _MAX_SERVICES: Final = 64
 _MAX_CONNECTIONS: Final = 50
 """To one service."""
 Then = Callable[[Exchange, object], None]
-_Service = tuple[bool, str, int]
-"""Whether it speaks TLS, its host and its port."""
+_Service = tuple[bool, str, int, Networks | None]
+"""Whether it speaks TLS, its host, its port, and the networks that it may be in."""
 
 
 class LoginServices:
@@ -67,7 +67,7 @@ class LoginServices:
 
     async def _run(self, exchange: Exchange, asked: AskService, then: Then, app: str) -> None:
         result: object = UNAVAILABLE
-        service = _service_of(asked.url)
+        service = _service_of(asked)
         self._busy[service] += 1
         try:
             async with asyncio.timeout(_SECONDS):
@@ -94,14 +94,15 @@ class LoginServices:
 
     async def _get(self, asked: AskService) -> object:
         url = asked.url
-        if is_address(url.host):
-            # No resolver is asked for it, so it is judged here.
-            self._allowed(url, (url.host,))
+        if ":" in url.host or url.host.replace(".", "").isdigit():
+            # aiohttp does not call the resolver for what looks like an IP address, such as 127.1.
+            self._allowed(asked, (url.host,))
+        sent = asked.lines if asked.networks is None else (*asked.lines, self._dialler.tenant_via)
         headers = []
-        for line in asked.lines:
+        for line in sent:
             name, _, value = line.partition(b":")
             headers.append((name.decode("ascii"), value.strip(b" \t").decode(errors="replace")))
-        session = self._session(url)
+        session = self._session(asked)
         async with session.get(str(url), headers=headers, allow_redirects=False) as response:
             body = bytearray()
             while part := await response.content.readany():
@@ -113,22 +114,25 @@ class LoginServices:
                 return UNAVAILABLE  # aiohttp is more lenient than apps and clients
             return PluginAnswer(response.status, tuple(lines), bytes(body))
 
-    def _allowed(self, url: UpstreamUrl, found: Sequence[str]) -> Sequence[str]:
+    def _allowed(self, asked: AskService, found: Sequence[str]) -> Sequence[str]:
         """Return the IP addresses that may be dialled. Raises ValueError or OSError without any."""
         dialler = self._dialler
-        allowed = [ip for ip in dialler.allowed(url, found) if not dialler.is_own(ip, url.port)]
+        permitted = dialler.allowed(asked.url, found, asked.networks)
+        allowed = [ip for ip in permitted if not dialler.is_own(ip, asked.url.port)]
         if not allowed:
             raise OSError("it is this gateway itself")
         return allowed
 
-    def _session(self, url: UpstreamUrl) -> aiohttp.ClientSession:
+    def _session(self, asked: AskService) -> aiohttp.ClientSession:
         """Return the session of a service. Each has its own, so that a slow one delays no other."""
-        key = _service_of(url)
+        key = _service_of(asked)
         session = self._sessions.pop(key, None)
         if session is None:
+            # The session outlives the request, so it must not keep the request's headers.
+            target = replace(asked, lines=())
 
             async def resolve(host: str) -> Sequence[str]:
-                return self._allowed(url, await self._dialler.hosts.resolve(host))
+                return self._allowed(target, await self._dialler.hosts.resolve(host))
 
             connector = aiohttp.TCPConnector(
                 limit=_MAX_CONNECTIONS,
@@ -147,5 +151,6 @@ class LoginServices:
         return session
 
 
-def _service_of(url: UpstreamUrl) -> _Service:
-    return url.https, url.host, url.port
+def _service_of(asked: AskService) -> _Service:
+    url = asked.url
+    return url.https, url.host, url.port, asked.networks

@@ -21,6 +21,7 @@ from smartgw import descriptors
 from smartgw.exhaustion import exhausted
 from smartgw.routing.table import HostUpdate
 from smartgw.rules.document import UpstreamUrl
+from smartgw.tenants.egress import Networks, tenant_refusal, tenant_via
 from smartgw.transport.exchange import ExchangeHandler
 from smartgw.transport.headers import (
     api_response_names,
@@ -146,6 +147,7 @@ class Dialler:
         self._external_networks = settings.external_networks
         self._gateway = settings.gateway
         self._cluster = settings.cluster
+        self.tenant_via = tenant_via(settings.cluster, settings.base_domains)
         self._issue_clock = IssueClock()
         self._tls_ca = settings.upstream.tls_ca
         self._tls: ssl.SSLContext | None = None
@@ -210,15 +212,17 @@ class Dialler:
 
         return await self._dial_name(gateway.host, "", self.peers, list, connect, prove=True)
 
-    async def dial_url(self, url: UpstreamUrl, pinned: bytes | None) -> UpstreamConnection:
+    async def dial_url(
+        self, url: UpstreamUrl, pinned: bytes | None, networks: Networks | None = None
+    ) -> UpstreamConnection:
         """Open a connection to an address that is no host's (contract 15.9).
 
         With `pinned`, the server must have the key with this hash instead of a valid certificate.
-        Raises ConnectFailed: nothing was sent.
+        See `allowed` for `networks`. Raises ConnectFailed: nothing was sent.
         """
 
         def allowed(found: Sequence[str]) -> Sequence[str]:
-            return self.allowed(url, found)
+            return self.allowed(url, found, networks)
 
         async def connect(ip: str, proven: Proven) -> UpstreamConnection:
             tls = self.tls_for_urls(pinned) if url.https else None
@@ -235,16 +239,31 @@ class Dialler:
 
         return await self._dial_name(url.host, "", self.hosts, allowed, connect, prove=False)
 
-    def allowed(self, url: UpstreamUrl, found: Iterable[str]) -> Sequence[str]:
-        """Return the IP addresses of an address of rules that may be dialled, at least one."""
+    def allowed(
+        self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
+    ) -> Sequence[str]:
+        """Return the IP addresses of an address of rules that may be dialled, at least one.
+
+        `networks` are those granted to the tenant whose URL it is, or None for the platform's URL.
+        """
         chosen: list[str] = []
         refusals: dict[str, None] = {}
         for ip in found:
-            fault = (
-                outside(ip, url.port, self._networks, self._gateways, self._external_networks)
-                if url.https
-                else permitted(ip, url.port, self._networks, self._gateways)
-            )
+            if networks is not None:
+                fault = tenant_refusal(
+                    ip,
+                    url.port,
+                    https=url.https,
+                    granted=networks,
+                    host_networks=self._networks,
+                    external_networks=self._external_networks,
+                    gateways=self._gateways,
+                )
+            elif url.https:
+                external = self._external_networks
+                fault = outside(ip, url.port, self._networks, self._gateways, external)
+            else:
+                fault = permitted(ip, url.port, self._networks, self._gateways)
             if fault is None:
                 chosen.append(ip)
             else:

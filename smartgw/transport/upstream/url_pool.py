@@ -22,7 +22,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 _KEEP_SECONDS: Final = 300.0
 """How long an unused pool stays."""
 _LOG_SECONDS: Final = 60.0
-_CHECK: Final = "GET %s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n"
+_CHECK: Final = "GET %s HTTP/1.1\r\nHost: %s\r\n%sConnection: close\r\n\r\n"
 _STATUS = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
 _STATUS_BYTES: Final = 14
 
@@ -34,18 +34,20 @@ class UrlPool(HostPool):
 
     Attributes:
         health: whether it gets requests.
+        networks: what the address may resolve to; see `AppPolicy`.
         used: monotonic time of the last request.
         watchers: the apps whose rules have it checked.
         timer: starts the next check, None before the first.
     """
 
-    __slots__ = ("_path", "_pinned", "health", "timer", "used", "watchers")
+    __slots__ = ("_path", "_pinned", "health", "networks", "timer", "used", "watchers")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         assert host.url is not None
         assert host.urls is not None
         self._pinned, self._path = host.urls.key, host.urls.check
+        self.networks = host.networks
         self.health = UrlHealth()
         self.used = 0.0
         self.watchers: set[str] = set()
@@ -61,7 +63,7 @@ class UrlPool(HostPool):
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         assert self.url is not None
         try:
-            connection = await self.pools.dialler.dial_url(self.url, self._pinned)
+            connection = await self.pools.dialler.dial_url(self.url, self._pinned, self.networks)
         except ConnectFailed as failed:
             self.fault = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
             raise
@@ -109,7 +111,8 @@ class UrlPool(HostPool):
         except ConnectFailed:
             pass
         else:
-            head = _CHECK % (self._path, url.authority)
+            via = "" if self.networks is None else self.pools.dialler.tenant_via.decode() + "\r\n"
+            head = _CHECK % (self._path, url.authority, via)
             good = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
         if self.health.checked(good):
             text = f"{self.host_id} {'passes' if good else 'fails'} its checks"

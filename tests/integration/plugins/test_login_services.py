@@ -21,7 +21,7 @@ class Asking:
 async def test_a_service_that_is_down_keeps_no_request() -> None:
     """3.12: a request holds its connection, and that may hold 19 MiB of unread responses."""
     dialler: Any = SimpleNamespace(
-        allowed=lambda _, found: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
+        allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
     )
     exchange: Any = Asking()
     services, kept = LoginServices(dialler), weakref.ref(exchange)

@@ -31,6 +31,7 @@ OWN: list[Record] = [
     RulesHead(PLATFORM, b'{"plugins":[{"headers":{"request":{"set":{"a":"secret:all"}}}}]}'),
     Secret(None, "all", "AAAA"),
     Secret("acme", "own", "AAAA"),
+    Tenant("acme", networks=("10.0.0.0/8",)),
 ]
 OTHERS: list[Record] = [
     App("bank", tenant="beta"),

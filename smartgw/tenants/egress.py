@@ -1,0 +1,63 @@
+"""Restricts where the URLs in a tenant's rules may lead (contract 16.16).
+
+A gateway connects from inside the platform, so servers may trust its address. A tenant must not
+borrow that trust. Its URLs reach only public addresses and the networks in its record, and its
+requests carry a Via element by which all gateways of the installation reject them.
+"""
+
+import re
+from collections.abc import Container, Sequence
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import Final
+
+from smartgw_hosts.protocol.addresses import outside, permitted
+
+Networks = tuple[IPv4Network | IPv6Network, ...]
+
+_PSEUDONYM: Final = b"smartgw-tenant"
+_ELEMENT: Final = re.compile(_PSEUDONYM + rb" \(([^ ()]{1,256}) ([^ ()]{0,256})\)")
+
+
+def tenant_refusal(
+    ip: str,
+    port: int,
+    *,
+    https: bool,
+    granted: Networks,
+    host_networks: Sequence[IPv4Network | IPv6Network],
+    external_networks: Sequence[IPv4Network | IPv6Network],
+    gateways: frozenset[tuple[str, int]],
+) -> str | None:
+    """Return why a tenant's URL may not connect to an IP address, or None if it may.
+
+    Args:
+        granted: the networks in the tenant's record.
+        gateways: the addresses and ports of known gateway listeners.
+    """
+    if permitted(ip, port, granted, gateways) is None:
+        return None if https else permitted(ip, port, host_networks, gateways)
+    fault = outside(ip, port, (), gateways, external_networks) if https else f"{ip} has no TLS"
+    # Hosts can have public addresses too. A default route does not say where the hosts are.
+    if fault is None and any(ip_address(ip) in one for one in host_networks if one.prefixlen):
+        fault = f"{ip} is inside host_networks"
+    if fault is None:
+        return None
+    return f"{fault}; the operator can allow a network with: smartgw tenants set --networks"
+
+
+def tenant_via(cluster: str, base_domains: Sequence[str]) -> bytes:
+    """Return the Via header line that marks a request to a tenant's URL."""
+    base = base_domains[0] if base_domains else ""
+    return b"Via: 1.1 %b (%b %b)" % (_PSEUDONYM, cluster.encode(), base.encode())
+
+
+def is_from_tenant(via: bytes, clusters: Container[str], base_domains: Container[bytes]) -> bool:
+    """Return whether a gateway of this installation sent a request to a tenant's URL.
+
+    Either a known cluster or a shared base domain identifies the installation. The gateways of an
+    unrelated installation are ordinary upstreams.
+    """
+    return any(
+        cluster.decode("latin-1") in clusters or base in base_domains
+        for cluster, base in _ELEMENT.findall(via)
+    )
