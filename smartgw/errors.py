@@ -65,6 +65,7 @@ class Reason(StrEnum):
     BODY_TOO_LARGE = "body_too_large"
     AUTH_UNAVAILABLE = "auth_unavailable"
     PLUGIN_FAILED = "plugin_failed"
+    PLUGIN_HEAD_TOO_LARGE = "plugin_head_too_large"
     RATE_LIMITED = "rate_limited"
     LOOP_DETECTED = "loop_detected"
     APP_SUSPENDED = "app_suspended"
@@ -302,6 +303,13 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         _I,
         "proxy_internal_error",
         "A plugin of this site has failed.",
+    ),
+    Reason.PLUGIN_HEAD_TOO_LARGE: ErrorAnswer(
+        500,
+        "Internal Server Error",
+        _I,
+        "proxy_configuration_error",
+        "A plugin of this site made the headers too large.",
     ),
     Reason.RATE_LIMITED: ErrorAnswer(
         429,

@@ -95,11 +95,18 @@ class CachingResolver:
     """A resolver for one event loop. `threads` limits concurrent lookups, at least 2.
 
     An owner is a host or a cluster that chooses names. Without an owner, each name counts
-    separately.
+    separately. `names_per_owner` limits an owner's cached names, and its pending lookups.
     """
 
-    def __init__(self, threads: int = THREADS, lookup: Lookup = system_lookup) -> None:
+    def __init__(
+        self,
+        threads: int = THREADS,
+        lookup: Lookup = system_lookup,
+        *,
+        names_per_owner: int = NAMES_OF_OWNER,
+    ) -> None:
         self._threads = threads
+        self._names_per_owner = names_per_owner
         self._lookup = lookup
         self._owners: dict[str, _Owner] = {}
         self._running = {False: 0, True: 0}  # by whether they are slow
@@ -200,13 +207,13 @@ class CachingResolver:
             known.failed.clear()
         known.answer, known.looked_up = answer, now
         owner.names[name] = known
-        if len(owner.names) > NAMES_OF_OWNER:
+        if len(owner.names) > self._names_per_owner:
             del owner.names[next(iter(owner.names))]
 
     # ---- lookups ----
 
     def _look_up(self, owner: _Owner, name: str) -> _Pending:
-        if len(owner.lookups) >= NAMES_OF_OWNER:
+        if len(owner.lookups) >= self._names_per_owner:
             # It has announced others since, so that nobody needs the first that still waits.
             self._give_up(next(one for one in owner.lookups.values() if not one.running))
         slow = bool(owner.lookups) or owner.mean_seconds >= SLOW_SECONDS
@@ -223,7 +230,7 @@ class CachingResolver:
     def _start_some(self) -> None:
         for slow, most in ((False, self._threads), (True, self._threads // 2)):
             while self._running[slow] < most and sum(self._running.values()) < self._threads:
-                # At most two of an owner are passed over: it has no more that wait.
+                # This skips fewer than `names_per_owner` lookups of each busy owner.
                 free = (x for x in self._waiting[slow] if x.owner.running < LOOKUPS_OF_OWNER)
                 lookup = next(free, None)
                 if lookup is None:

@@ -46,12 +46,13 @@ class AskService(Ask):
     """Sends a GET request to a login service.
 
     The result is a `PluginAnswer` with all field lines, or UNAVAILABLE. `networks` limits what
-    the URL may reach; see `AppPolicy`.
+    the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and name lookups.
     """
 
     url: UpstreamUrl
     lines: tuple[bytes, ...]
     networks: Networks | None = None
+    tenant: str = ""
 
 
 UNAVAILABLE: Final = "unavailable"
@@ -103,7 +104,8 @@ class ForwardAuthPlugin(Plugin):
         lines.append(b"X-Forwarded-Uri: " + request.target)
         assert exchange.vhost is not None
         networks = None if self.of_platform else exchange.vhost.policy.networks
-        return AskService(self._url, tuple(lines), networks)
+        tenant = "" if self.of_platform else exchange.vhost.tenant
+        return AskService(self._url, tuple(lines), networks, tenant)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, PluginAnswer):

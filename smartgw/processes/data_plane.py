@@ -30,8 +30,8 @@ from smartgw.proxy.explain import Explanation, Question
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import Keyring
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
-from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost, entries_of
+from smartgw.routing.policy import AppState
+from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from smartgw.routing.table import (
     AppUpdate,
     DomainUpdate,
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from smartgw.processes.tunnels import TunnelControl, Tunnels
     from smartgw.proxy.app_tokens import IssuerSource
     from smartgw.proxy.tracer import Tracer
+    from smartgw.transport.upstream.url_checks import UrlChecks
     from smartgw.transport.upstream.url_pool import UrlPools
     from smartgw_certs.choice import Certificate
     from smartgw_certs.pending import PendingOrder
@@ -114,6 +115,7 @@ class LocalDataPlane:
         self.pools.make_pool = _pool_of
         self.pools.link_url = lambda host: self._url_pools().link(host)
         self._urls: UrlPools | None = None
+        self._checks: UrlChecks | None = None
         self._own = own
         self.pools.dialler.avoid(own, frozenset())
         self._proxy = Proxy(settings, self.pools, self.counters, self.log)
@@ -366,9 +368,9 @@ class LocalDataPlane:
         self._table.register(known, gone)
         for update in known:
             if isinstance(update, AppUpdate):
-                self._watch_urls(update.app_id, update.policy)
+                self._watch_urls(update.app_id, update)
         for app_id in gone:
-            self._watch_urls(app_id, DEFAULT_POLICY)
+            self._watch_urls(app_id, None)
         self._settling.note(len(updates) + len(gone))
 
     async def follow_trials(self, trials: Sequence[Trial]) -> None:
@@ -388,8 +390,8 @@ class LocalDataPlane:
         filters.side_of = chooser.choose if made else None
         for rollout_id, one in (before | self._trials).items():
             for app_id, app in one.apps.items():
-                policy = app.policy if rollout_id in self._trials else DEFAULT_POLICY
-                self._watch_urls(f"{app_id}\0{rollout_id}", policy)
+                running = rollout_id in self._trials
+                self._watch_urls(_trial_watcher(app_id, rollout_id), app if running else None)
 
     def follow_keys(self, desired: Desired, key_ids: Iterable[str]) -> None:
         """Apply changed and removed API keys."""
@@ -406,19 +408,21 @@ class LocalDataPlane:
         """Say whether it is too long ago that anyone knew who may call (14.21)."""
         self._callers.stale = stale
 
-    def _watch_urls(self, app_id: str, policy: AppPolicy) -> None:
-        """Have the addresses checked for which the rules of an app want that (15.10)."""
-        rules = policy.rules
-        if rules is not None or self._urls is not None:
-            upstreams = () if rules is None else rules.upstreams.values()
-            hosts = [
-                host
-                for upstream in upstreams
-                if isinstance(upstream, OtherUrls) and upstream.check is not None
-                for host in entries_of(upstream, policy.networks)
-            ]
-            if hosts or self._urls is not None:
-                self._url_pools().watch(app_id, hosts)
+    def _watch_urls(self, watcher: str, app: AppUpdate | None) -> None:
+        """Check the URLs that an app's rules ask for, unless the app is not served (15.10)."""
+        checked: list[OtherUrls] = []
+        if app is not None and app.policy.rules is not None and app.policy.state is AppState.ACTIVE:
+            upstreams = app.policy.rules.upstreams.values()
+            checked = [one for one in upstreams if isinstance(one, OtherUrls) and one.check]
+        if self._checks is None and checked:
+            # Imported late, because few apps have URL checks.
+            from smartgw.transport.upstream.url_checks import UrlChecks
+
+            self._checks = UrlChecks(self.pools, self._url_pools())
+        if self._checks is not None and app is None:
+            self._checks.unwatch(watcher)
+        elif self._checks is not None and app is not None:
+            self._checks.watch(watcher, app.tenant, app.policy.networks, checked)
 
     def _url_pools(self) -> "UrlPools":
         if self._urls is None:
@@ -544,6 +548,8 @@ class LocalDataPlane:
             await self._tunnels.stop()
         self.links.close()
         await self._whereabouts.stop()
+        if self._checks is not None:
+            self._checks.close()
         if self._urls is not None:
             self._urls.close()
         await self.pools.close()
@@ -562,6 +568,10 @@ class LocalDataPlane:
 
 def _has_long_rules(update: Update) -> bool:
     return isinstance(update, AppUpdate) and len(update.rules or b"") > _LONG_RULES
+
+
+def _trial_watcher(app_id: str, rollout_id: str) -> str:
+    return f"{app_id}\0{rollout_id}"
 
 
 def _pool_of(pools: Pools, host: HostEntry) -> HostPool:

@@ -1,6 +1,7 @@
 """Reads the rules of apps with all that the gateway knows: plugins, header fields, hostnames."""
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -16,7 +17,8 @@ from smartgw.rules.plugin_entry import PluginEntry
 from smartgw.rules.reader import Readers, read_plugins, read_rules
 from smartgw.rules.table import RouteTable
 from smartgw.state.vault import Vault, reveal
-from smartgw.tenants.secret_names import Reveal
+from smartgw.tenants.records import Secret
+from smartgw.tenants.secret_names import MAX_REVEALED_BYTES, Reveal
 from smartgw.transport import headers
 from smartgw_hosts.http.heads import HOST, KEPT, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -50,12 +52,32 @@ def read_platform(value: object, secrets: Reveal | None = None) -> tuple[PluginE
     return plugins
 
 
+def _revealer(vault: Vault | None, secrets: Sequence[Secret]) -> Reveal:
+    """Return a function that reveals the secrets of one document, up to `MAX_REVEALED_BYTES`."""
+    values: dict[str, str] = {}
+    total = 0
+
+    def value_of(name: str) -> str:
+        nonlocal total
+        if name not in values:
+            values[name] = reveal(vault, secrets, name)
+        total += len(values[name].encode())
+        if total > MAX_REVEALED_BYTES:
+            raise LookupError(
+                f"the secrets in these rules expand to more than {MAX_REVEALED_BYTES} bytes; "
+                "use fewer or shorter secrets"
+            )
+        return values[name]
+
+    return value_of
+
+
 def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
     """Return the update of an app with its rules in its policy."""
     if update.rules is None:
         return update
     try:
-        rules = read(parse_object(update.rules), partial(reveal, vault, update.secrets))
+        rules = read(parse_object(update.rules), _revealer(vault, update.secrets))
         table = RouteTable(update.app_id, rules)
     except Exception as error:
         # Another version wrote them, or it is an error of ours, which must not hold up other apps.
@@ -69,7 +91,7 @@ def platform_plugins(update: PlatformUpdate, vault: Vault | None) -> tuple[Plugi
     if update.rules is None:
         return ()
     try:
-        return read_platform(parse_object(update.rules), partial(reveal, vault, update.secrets))
+        return read_platform(parse_object(update.rules), _revealer(vault, update.secrets))
     except Exception as error:
         _log.error("the plugins for all apps cannot be read: %r", error)
         return None

@@ -33,6 +33,7 @@ from smartgw.rules.table import Missing
 from smartgw.tenants.egress import is_from_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
@@ -87,6 +88,12 @@ class Filters:
         self.callers.configure(settings.auth)
         self.calls.configure(settings)
         self.plugins.configure(settings.plugins)
+        self.plugins.head_bounds = Bounds(
+            head=settings.limits.head_bytes,
+            fields=settings.limits.fields,
+            field_line=settings.limits.field_line_bytes,
+            target=settings.limits.target_bytes,
+        )
         self.catalogues.configure(settings)
         if self.https is not None:
             self.https.configure(settings)

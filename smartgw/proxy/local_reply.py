@@ -28,6 +28,7 @@ _EXPLAINED = frozenset(
         *(Reason.NO_UPSTREAM, Reason.HTTPS_REQUIRED, Reason.BODY_TOO_LARGE),
         *(Reason.UNKNOWN_OPERATION, Reason.BAD_CALL, Reason.COMPRESSED_CALL),
         *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.NOT_READY, Reason.NOT_ALLOWED),
+        Reason.PLUGIN_HEAD_TOO_LARGE,
     )
 )
 """Reasons whose detail a filter or the router has left in the exchange."""

@@ -36,6 +36,7 @@ class HostEntry:
         url, urls: the address of an upstream that is no host, and that upstream (15.9). `address`
             then tells it from all others.
         networks: what `url` may reach; see `AppPolicy`.
+        tenant: the tenant whose rules name `url`.
     """
 
     host_id: str
@@ -49,6 +50,7 @@ class HostEntry:
     url: UpstreamUrl | None = None
     urls: OtherUrls | None = None
     networks: Networks | None = None
+    tenant: str = ""
 
 
 @dataclass(frozen=True, eq=False)
@@ -104,7 +106,7 @@ class VirtualHost:
         if found is None:
             drained: tuple[HostEntry, ...] = ()
             if isinstance(upstream, OtherUrls):
-                hosts = entries_of(upstream, self.policy.networks)
+                hosts = entries_of(upstream, self.tenant, self.policy.networks)
             else:
                 hosts, drained = _some(self.hosts, upstream), _some(self.drained, upstream)
             found = VirtualHost(
@@ -136,15 +138,24 @@ def _is_one(host: HostEntry, wanted: SomeHosts) -> bool:
     return region is None or fits(region, host.region)
 
 
-def entries_of(urls: OtherUrls, networks: Networks | None) -> tuple[HostEntry, ...]:
-    """Return the entries of an upstream whose addresses are no hosts'."""
+def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:
+    """Return the entries of a tenant's URL upstream. No other tenant's have the same `address`."""
     pinned = "" if urls.key is None else urls.key.hex()
     # A connection is reused only where the same networks are allowed as when it was opened.
     scope = "" if networks is None else f" [{','.join([str(one) for one in networks])}]"
-    suffix = f"{pinned} {urls.check or ''}{scope}"
+    suffix = f"{pinned} {urls.check or ''} {tenant}{scope}"
     return tuple(
         [
-            HostEntry(str(url), f"{url} {suffix}", None, 1, url=url, urls=urls, networks=networks)
+            HostEntry(
+                str(url),
+                f"{url} {suffix}",
+                None,
+                1,
+                url=url,
+                urls=urls,
+                networks=networks,
+                tenant=tenant,
+            )
             for url in urls.urls
         ]
     )

@@ -55,6 +55,7 @@ _REASONS: Final = {
         *(Reason.PEER_UNREACHABLE, Reason.PEER_RESET, Reason.PEER_MALFORMED),
         *(Reason.OWNER_UNCLEAR, Reason.FORWARD_REFUSED, Reason.LOOP_DETECTED),
         *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.INTERNAL_ERROR),
+        Reason.PLUGIN_HEAD_TOO_LARGE,
     ),
     RequestOutcome.TIMED_OUT: (
         *(Reason.CONNECT_TIMEOUT, Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_SILENT),

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 NAME_PATTERN: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
+MAX_REVEALED_BYTES: Final = 1 << 20
+"""Limit on the total size of the secrets in one rules document, counting every use."""
 _IN_TEXT: Final = re.compile(rf"(?<![^ ])secret:({NAME_PATTERN})\Z")
 _IN_JSON: Final = re.compile(rf'(?<!\\")(?<=[" ])secret:({NAME_PATTERN})"(?!:)'.encode())
 

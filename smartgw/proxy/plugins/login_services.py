@@ -14,7 +14,7 @@ from smartgw.plugins.forward_auth import UNAVAILABLE, AskService
 from smartgw.rules.routed import PluginAnswer
 from smartgw.tenants.egress import Networks
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.upstream.dialler import Dialler
+from smartgw.transport.upstream.dialler import Dialler, url_owner
 from smartgw_hosts.http.syntax import LINE_BYTES
 
 _SECONDS: Final = 5.0
@@ -27,8 +27,8 @@ _MAX_SERVICES: Final = 64
 _MAX_CONNECTIONS: Final = 50
 """To one service."""
 Then = Callable[[Exchange, object], None]
-_Service = tuple[bool, str, int, Networks | None]
-"""Whether it speaks TLS, its host, its port, and the networks that it may be in."""
+_Service = tuple[bool, str, int, Networks | None, str]
+"""Whether it speaks TLS, its host, its port, the networks that it may be in, and the tenant."""
 
 
 class LoginServices:
@@ -132,7 +132,8 @@ class LoginServices:
             target = replace(asked, lines=())
 
             async def resolve(host: str) -> Sequence[str]:
-                return self._allowed(target, await self._dialler.hosts.resolve(host))
+                found = await self._dialler.urls.resolve(host, url_owner(target.tenant))
+                return self._allowed(target, found)
 
             connector = aiohttp.TCPConnector(
                 limit=_MAX_CONNECTIONS,
@@ -153,4 +154,4 @@ class LoginServices:
 
 def _service_of(asked: AskService) -> _Service:
     url = asked.url
-    return url.https, url.host, url.port, asked.networks
+    return url.https, url.host, url.port, asked.networks, asked.tenant

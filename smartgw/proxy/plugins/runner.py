@@ -14,10 +14,11 @@ from smartgw.plugins.python import CallPython
 from smartgw.proxy.plugins.limits import PluginLimits
 from smartgw.proxy.plugins.passwords import PasswordChecks
 from smartgw.routing import cors
-from smartgw.rules.routed import PluginResponse, Routed
+from smartgw.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
+from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
@@ -42,6 +43,9 @@ class PluginRunner:
     """Runs plugins: in order for a request, in reverse order for its response.
 
     A response passes all of them, also if one of the first has made it.
+
+    Attributes:
+        head_bounds: no plugin may grow a head beyond these limits.
     """
 
     def __init__(
@@ -51,6 +55,7 @@ class PluginRunner:
         store: Callable[[], "SharedCounters | None"],
     ) -> None:
         """`store`: see `PluginLimits`."""
+        self.head_bounds = Bounds()
         self._settings: PluginsConfig | None = None
         self._handler = handler
         self._dialler = dialler
@@ -84,11 +89,25 @@ class PluginRunner:
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while routed.next_plugin < len(plugins):
             plugin, told = plugins[routed.next_plugin], routed.told
+            head = exchange.request
+            target = routed.target
             if told is None:
                 outcome = plugin.request(exchange, routed)
             else:
                 routed.told = None
                 outcome = plugin.told(exchange, routed, told)
+            if exchange.request is not head or routed.target is not target:
+                lines = exchange.request.lines
+                excess = _excess(self.head_bounds, lines, routed.target or head.target)
+                if excess and (routed.target is not target or _grew(head.lines, lines)):
+                    exchange.request = head
+                    outcome = _too_large(plugin, "request", excess)
+            if routed.added or isinstance(outcome, PluginAnswer):
+                own = outcome.lines if isinstance(outcome, PluginAnswer) else ()
+                excess = _excess(self.head_bounds, [*routed.added, *own], b"")
+                if excess:
+                    routed.added = []
+                    outcome = _too_large(plugin, "response", excess)
             if outcome is None:
                 routed.next_plugin += 1
             elif isinstance(outcome, Ask):
@@ -223,6 +242,7 @@ class PluginRunner:
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while response.left:
             plugin, told = plugins[response.left - 1], response.told
+            lines = response.lines
             if told is None:
                 ask = plugin.response(exchange, routed, response) if plugin.responds else None
                 if ask is not None:
@@ -235,6 +255,12 @@ class PluginRunner:
                 refusal = plugin.responded(exchange, routed, response, told)
                 if refusal is not None:
                     return refusal
+            if response.lines is not lines:
+                excess = _excess(self.head_bounds, response.lines, b"")
+                if excess and _grew(lines, response.lines):
+                    # The error response would pass the same plugins, and grow in the same way.
+                    routed.plugins = ()
+                    return _too_large(plugin, "response", excess)
             response.left -= 1
         return None
 
@@ -267,6 +293,30 @@ def _respond(routed: Routed) -> bool:
         if plugin.responds:
             return True
     return False
+
+
+def _excess(bounds: Bounds, lines: Sequence[bytes], target: bytes) -> str:
+    """Return the limit that a head exceeds as text, or an empty string."""
+    if len(lines) > bounds.fields:
+        return f"{bounds.fields} headers (limits.fields)"
+    if len(target) > bounds.target:
+        return f"{bounds.target} bytes in the target (limits.target_bytes)"
+    size = len(target)
+    for line in lines:
+        if len(line) > bounds.field_line:
+            return f"{bounds.field_line} bytes in one header (limits.field_line_bytes)"
+        size += len(line) + 2
+    return f"{bounds.head} bytes (limits.head_bytes)" if size > bounds.head else ""
+
+
+def _grew(before: list[bytes], after: list[bytes]) -> bool:
+    """Return whether a head has more lines or bytes than before. Peers may send larger heads."""
+    return len(after) > len(before) or sum(map(len, after)) > sum(map(len, before))
+
+
+def _too_large(plugin: Plugin, message: str, excess: str) -> PluginRefusal:
+    detail = f"The plugin {plugin.name} grew the {message} head beyond {excess}."
+    return PluginRefusal(Reason.PLUGIN_HEAD_TOO_LARGE, detail)
 
 
 def _told_clients(refusal: PluginRefusal) -> str:

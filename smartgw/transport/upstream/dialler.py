@@ -62,6 +62,8 @@ if TYPE_CHECKING:
 _RECOVERY_SECONDS = 10.0
 _ADDRESSES = 4
 """Maximum number of addresses of a name that are tried."""
+_NAMES_PER_TENANT = 512
+"""Maximum number of names in a tenant's rules that are cached, or waiting to be resolved."""
 UNIX = "unix:"
 """Scheme for the gateway's own API, which needs no verification."""
 
@@ -130,6 +132,8 @@ class Dialler:
         threads = max(2, min(THREADS, descriptors.auxiliary()))
         self.hosts, self.peers = CachingResolver(threads), CachingResolver(threads)
         """Of the names of hosts, whose owners are host ids, and of peers' gateways."""
+        self.urls = CachingResolver(threads, names_per_owner=_NAMES_PER_TENANT)
+        """Resolves the names in rules. Its owners are tenants, so each has its own share."""
         self._recovering: asyncio.TimerHandle | None = None
         self._own: Places = frozenset()
         self._gateways: Places = frozenset()
@@ -213,7 +217,11 @@ class Dialler:
         return await self._dial_name(gateway.host, "", self.peers, list, connect, prove=True)
 
     async def dial_url(
-        self, url: UpstreamUrl, pinned: bytes | None, networks: Networks | None = None
+        self,
+        url: UpstreamUrl,
+        pinned: bytes | None,
+        networks: Networks | None = None,
+        tenant: str = "",
     ) -> UpstreamConnection:
         """Open a connection to an address that is no host's (contract 15.9).
 
@@ -237,7 +245,8 @@ class Dialler:
                 raise AddressRefused("speaks TLS with another key than the pinned one")
             return connection
 
-        return await self._dial_name(url.host, "", self.hosts, allowed, connect, prove=False)
+        owner = url_owner(tenant)
+        return await self._dial_name(url.host, owner, self.urls, allowed, connect, prove=False)
 
     def allowed(
         self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
@@ -499,6 +508,11 @@ class Dialler:
             context.set_alpn_protocols(["http/1.1"])
             self._url_tls[pinned is not None] = context
         return context
+
+
+def url_owner(tenant: str) -> str:
+    """Return a tenant's owner id for `Dialler.urls`. The resolver treats an empty id as none."""
+    return f"tenant {tenant}"
 
 
 def _key_hash(transport: asyncio.Transport) -> bytes | None:

@@ -1,14 +1,13 @@
-"""Connections to addresses in rules that are no hosts', and their checks (contract 15.9, 15.10).
+"""Connection pools for the upstream URLs in rules (contract 15.9, 15.10).
 
-Rules come and go, so a pool belongs to its address and not to an app. It is removed when it is
-unused for a while.
+Rules come and go, so a pool belongs to a URL and a tenant, not to an app. Tenants never share a
+pool, its health state or its circuit breaker. A pool is removed after it has been unused for a
+while.
 """
 
 import asyncio
 import logging
-import random
 import re
-from collections.abc import Iterable
 from typing import Final
 
 from smartgw.routing.snapshot import HostEntry
@@ -35,12 +34,10 @@ class UrlPool(HostPool):
     Attributes:
         health: whether it gets requests.
         networks: what the address may resolve to; see `AppPolicy`.
-        used: monotonic time of the last request.
-        watchers: the apps whose rules have it checked.
-        timer: starts the next check, None before the first.
+        used: monotonic time of the last request or check.
     """
 
-    __slots__ = ("_path", "_pinned", "health", "networks", "timer", "used", "watchers")
+    __slots__ = ("_path", "_pinned", "_tenant", "health", "networks", "used")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
@@ -48,10 +45,9 @@ class UrlPool(HostPool):
         assert host.urls is not None
         self._pinned, self._path = host.urls.key, host.urls.check
         self.networks = host.networks
+        self._tenant = host.tenant
         self.health = UrlHealth()
         self.used = 0.0
-        self.watchers: set[str] = set()
-        self.timer: asyncio.TimerHandle | None = None
 
     @property
     def limit(self) -> int:
@@ -63,7 +59,9 @@ class UrlPool(HostPool):
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         assert self.url is not None
         try:
-            connection = await self.pools.dialler.dial_url(self.url, self._pinned, self.networks)
+            connection = await self.pools.dialler.dial_url(
+                self.url, self._pinned, self.networks, self._tenant
+            )
         except ConnectFailed as failed:
             self.fault = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
             raise
@@ -90,19 +88,7 @@ class UrlPool(HostPool):
         super().succeeded("")
         self.health.answered()
 
-    def check_in(self, seconds: float) -> None:
-        """Check the address after so many seconds, and regularly from then on."""
-        if self.timer is not None:
-            self.timer.cancel()
-        self.timer = self.pools.loop.call_later(seconds, self._check_now)
-
-    def _check_now(self) -> None:
-        if self.watchers:
-            self.check_in(self.pools.url_check)
-            if self.pools.make_room():
-                self.pools.spawn(self._check())
-
-    async def _check(self) -> None:
+    async def check(self) -> None:
         """Request the path of the check, and count the result."""
         url, good = self.url, False
         assert url is not None
@@ -125,7 +111,6 @@ class UrlPools:
     def __init__(self, pools: Pools) -> None:
         self._pools = pools
         self._by_address: dict[str, UrlPool] = {}
-        self._watched: dict[str, tuple[UrlPool, ...]] = {}
         self._tidy_at = 0.0
 
     def link(self, host: HostEntry) -> UrlPool:
@@ -136,32 +121,18 @@ class UrlPools:
             if now >= self._tidy_at:
                 # Not for each new one: a gateway that starts may meet thousands.
                 self._tidy_at = now + _KEEP_SECONDS
+                # The health of a checked URL must last until its next check.
+                keep = _KEEP_SECONDS + 2 * self._pools.url_check
                 for address, other in list(self._by_address.items()):
-                    if not (other.in_use or other.watchers) and now - other.used > _KEEP_SECONDS:
+                    if not other.in_use and now - other.used > keep:
                         del self._by_address[address]
             pool = self._by_address[host.address] = UrlPool(self._pools, host)
         pool.used = now
         return pool
 
-    def watch(self, app_id: str, hosts: Iterable[HostEntry]) -> None:
-        """Check these addresses regularly, and no others for this app."""
-        before = self._watched.pop(app_id, ())
-        watched = tuple([self.link(host) for host in hosts])
-        if watched:
-            self._watched[app_id] = watched
-        for pool in watched:
-            if not pool.watchers:
-                # They are spread, since a gateway that starts learns of all at once.
-                pool.check_in(random.random() * self._pools.url_check)
-            pool.watchers.add(app_id)
-        for pool in before:
-            if pool not in watched:
-                pool.watchers.discard(app_id)
-
     def close(self) -> None:
-        """Close all connections, and end the checks."""
+        """Close all connections."""
         for pool in self._by_address.values():
-            pool.watchers.clear()
             pool.retire(cut=True)
 
 

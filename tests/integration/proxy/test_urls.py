@@ -63,11 +63,11 @@ async def test_only_judged_addresses_of_a_name_are_dialled() -> None:
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     pools.handler = handler
     answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]
-    pools.dialler.hosts = CachingResolver(2, lambda _: answers.pop(0))
+    pools.dialler.urls = CachingResolver(2, lambda _: answers.pop(0))
     (await pools.dialler.dial_url(url, None)).close()
     assert await met.get() == "127.0.0.1"
     assert len(answers) == 1
-    pools.dialler.hosts = CachingResolver(2, lambda _: ("169.254.169.254",))
+    pools.dialler.urls = CachingResolver(2, lambda _: ("169.254.169.254",))
     with pytest.raises(ConnectFailed, match="not inside host_networks"):
         await pools.dialler.dial_url(url, None)
     assert met.empty()

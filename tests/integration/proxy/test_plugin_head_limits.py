@@ -1,0 +1,61 @@
+"""15.13: plugins cannot grow a head beyond the limits, nor expand secrets without limit."""
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from smartgw.proxy import app_rules
+from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.table import AppUpdate
+from smartgw.tenants.secret_names import MAX_REVEALED_BYTES
+from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding
+
+RESPOND = responding("ok")["plugins"][0]
+
+
+@pytest.fixture
+async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
+    async with local_plane(monkeypatch, limits={"field_line_bytes": 4_096}) as made:
+        yield made
+
+
+def adding(message: str, count: int, value: str) -> dict[str, Any]:
+    return {"headers": {message: {"add": {f"x-{n}": value for n in range(count)}}}}
+
+
+@pytest.mark.parametrize("message", ["request", "response"])
+@pytest.mark.parametrize(
+    ("entries", "count", "size", "limit"),
+    [
+        (3, 40, 1, "limits.fields"),
+        (3, 4, 4_000, "limits.head_bytes"),
+        (1, 1, 5_000, "limits.field_line_bytes"),
+    ],
+)
+async def test_a_head_that_plugins_grow_too_large_is_refused(
+    gateway: LocalPlane, message: str, entries: int, count: int, size: int, limit: str
+) -> None:
+    plugins = [*[adding(message, count, "v" * size)] * entries, RESPOND]
+    await gateway.apply(
+        app_with_rules("over", "acme", {"plugins": plugins}),
+        app_with_rules("under", "acme", {"plugins": plugins[1:]}),
+    )
+    answer = await gateway.get("over")
+    error = json.loads(answer.body)["error"]
+    assert (answer.status, error["reason"]) == (500, "plugin_head_too_large")
+    assert f"plugin headers grew the {message} head" in answer.body
+    assert limit in answer.body
+    assert await gateway.get("under") == (200, "ok")
+
+
+def test_secrets_expand_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app_rules, "reveal", lambda vault, secrets, name: "x" * 8_192)
+    uses = MAX_REVEALED_BYTES // 8_192
+    for count, readable in ((uses, True), (uses + 2, False)):
+        document = json.dumps({"plugins": [adding("request", count // 2, "secret:s")] * 2}).encode()
+        update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=document)
+        table = app_rules.ruled(update).policy.rules
+        assert table is not None
+        assert table.readable is readable

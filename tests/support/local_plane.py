@@ -1,0 +1,124 @@
+"""A data plane in the test's process, fed with shared state directly and without NATS."""
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, NamedTuple
+
+import pytest
+
+from smartgw.config.load import Settings
+from smartgw.listeners import HTTP, ListeningSocket
+from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
+from smartgw.state.records import Record, encode, key_of, register
+from smartgw.state.rule_records import RulesHead, RulesPart, cut
+from smartgw.state.zone_records import ID_BYTES, part_name
+from smartgw.tenants.records import Tenant
+from tests.support.servers import PATIENCE
+
+SETTINGS: dict[str, Any] = {
+    "cluster": "c1",
+    "base_domains": ["apps.test"],
+    "host_networks": ["127.0.0.0/8"],
+    "bus": {"servers": ["nats://127.0.0.1:1"]},
+    "trust": {"mode": "first-use"},
+    "log": {"access": "off"},
+    "state": {"bucket": ""},
+}
+
+
+class Answer(NamedTuple):
+    status: int
+    body: str
+
+
+def app_with_rules(app_id: str, tenant: str, rules: Mapping[str, Any], **app: Any) -> list[Record]:
+    """Return the records of an app and its rules, and of a tenant that may reach loopback."""
+    first, *rest = cut(json.dumps(rules, separators=(",", ":")).encode())
+    parts = [RulesPart(app_id, part_name(os.urandom(ID_BYTES)), content) for content in rest]
+    head = RulesHead(app_id, first, tuple(part.name for part in parts))
+    allowed = Tenant(tenant, networks=("127.0.0.0/8",))
+    return [allowed, register(app_id=app_id, tenant=tenant, **app), *parts, head]
+
+
+def responding(text: str) -> dict[str, Any]:
+    """Return rules that answer every request with a text."""
+    return {"plugins": [{"respond": {"status": 200, "body": text}}]}
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(PATIENCE):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+class LocalPlane:
+    """Serves apps at `APP.apps.test`."""
+
+    def __init__(self, plane: LocalDataPlane, port: int) -> None:
+        self.plane = plane
+        self.desired = Desired()
+        self._port = port
+
+    def store(self, *changes: list[Record]) -> StateDifference:
+        """Advance the state by some atomic changes, without passing it to the data plane."""
+        draft = Draft(self.desired)
+        revision = self.desired.revision
+        for change in changes:
+            commit = revision + len(change)
+            for record in change:
+                revision += 1
+                draft.take(KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit))
+        self.desired, difference = draft.done(revision, "bucket")
+        return difference
+
+    def write(self, *changes: list[Record]) -> None:
+        """Pass some atomic changes to the data plane as one burst."""
+        difference = self.store(*changes)
+        self.plane.register(self.desired, difference.apps)
+
+    async def apply(self, *changes: list[Record]) -> None:
+        """Write changes, and wait until they are active."""
+        self.write(*changes)
+        async with asyncio.timeout(PATIENCE):
+            await self.plane.in_force()
+
+    async def get(self, app_id: str, path: str = "/") -> Answer:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        head = f"GET {path} HTTP/1.1\r\nHost: {app_id}.apps.test\r\nConnection: close\r\n\r\n"
+        writer.write(head.encode())
+        response = await reader.read()
+        writer.close()
+        await writer.wait_closed()
+        return Answer(int(response.split()[1]), response.partition(b"\r\n\r\n")[2].decode())
+
+
+@contextlib.asynccontextmanager
+async def local_plane(
+    monkeypatch: pytest.MonkeyPatch, **settings: Any
+) -> AsyncIterator[LocalPlane]:
+    """Run a data plane that has loaded an empty state."""
+    # This would tune the garbage collector of the test process.
+    monkeypatch.setattr("smartgw.memory.keep_for_traffic", lambda: None)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        plane = LocalDataPlane(
+            Settings.model_validate(SETTINGS | settings),
+            [ListeningSocket(HTTP, "", listening)],
+            own=frozenset(),
+            api=None,
+            on_suspect=lambda host_id: None,
+            on_stale=lambda: None,
+        )
+        plane.start()
+        try:
+            plane.declare((), complete=True)
+            await plane.accept()
+            made = LocalPlane(plane, listening.getsockname()[1])
+            await made.apply()
+            yield made
+        finally:
+            await plane.stop()
