@@ -13,7 +13,11 @@ from smartgw.processes.messages import Frames, Message, encode
 HIGH_WATER = 256 << 10
 """Bytes that wait for the other side before `room` does."""
 MOST_WAITING = 8 << 20
-"""Bytes that wait for a side that does not read, before it is given up."""
+"""Unsent bytes after which the other side counts as stuck and the channel is closed.
+
+The largest unsent message does not count. Tenants influence the size of messages, and a size alone
+says nothing about whether the other side is reading.
+"""
 
 
 class Channel(asyncio.Protocol):
@@ -25,6 +29,7 @@ class Channel(asyncio.Protocol):
         self._on_message = on_message
         self._on_closed = on_closed
         self._frames = Frames()
+        self._largest_unsent = 0
         self._transport: asyncio.Transport | None = None
         self._room = asyncio.Event()
         self._room.set()
@@ -53,8 +58,11 @@ class Channel(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        transport.write(encode(message))
-        if transport.get_write_buffer_size() > MOST_WAITING:
+        data = encode(message)
+        still_unsent = min(self._largest_unsent, transport.get_write_buffer_size())
+        self._largest_unsent = max(still_unsent, len(data))
+        transport.write(data)
+        if transport.get_write_buffer_size() - self._largest_unsent > MOST_WAITING:
             transport.abort()
 
     async def room(self) -> None:

@@ -55,15 +55,17 @@ class _KnownIssuer:
     """An issuer with its keys.
 
     `content`: the JWK set. `asked_at`: when the last answer came. `asking`: another is on its way.
+    `waiting`: the key id and the callback of each request that waits for an answer.
     """
 
-    __slots__ = ("asked_at", "asking", "content", "issuer")
+    __slots__ = ("asked_at", "asking", "content", "issuer", "waiting")
 
     def __init__(self, issuer: Issuer) -> None:
         self.issuer = issuer
         self.content: bytes | None = None
         self.asked_at = float("-inf")
         self.asking = False
+        self.waiting: list[tuple[str | None, Callable[[bool], None]]] = []
 
 
 class _Verified:
@@ -148,7 +150,8 @@ class AppTokens:
                 refusal = self._settle(exchange, verdict, terms, optional=optional)
             self._handler.run(exchange, then, refusal)
 
-        self._ask(known, found.kid, told)
+        known.waiting.append((found.kid, told))
+        self._ask(known)
         return FilterAction.WAIT
 
     def _settle(
@@ -180,31 +183,54 @@ class AppTokens:
     # ---- the keys of issuers ----
 
     def _refresh(self, issuer: _KnownIssuer, now: float) -> None:
-        if now >= issuer.asked_at + FRESH_SECONDS and not issuer.asking:
-            self._ask(issuer, None, _nobody)
+        if now >= issuer.asked_at + FRESH_SECONDS:
+            self._ask(issuer)
 
-    def _ask(self, issuer: _KnownIssuer, kid: str | None, told: Callable[[bool], None]) -> None:
-        """Ask for the keys of an issuer. `told` gets whether they are up to date."""
+    def _ask(self, issuer: _KnownIssuer) -> None:
+        """Query the keys of an issuer, unless a query is already running.
 
-        async def ask() -> None:
-            content, good = None, False
-            name = issuer.issuer.name
-            try:
-                async with asyncio.timeout(WAIT_SECONDS):
-                    content, good = await self._source.issuer_keys(name, kid)
-            except TimeoutError:
-                pass
-            finally:
-                issuer.asking = False
-            issuer.asked_at = time.monotonic()
-            # A reload may have replaced the issuer meanwhile, and `told` verifies with the new one.
-            self._take(self._issuers.get(name, issuer), content)
-            told(good)
-
+        Anyone can send tokens with unknown key ids, and every answer contains the whole key set.
+        Waiting requests share one query so that they cannot flood the channel to a worker.
+        """
+        if issuer.asking:
+            return
         issuer.asking = True
-        task = asyncio.get_running_loop().create_task(ask(), name="keys of an issuer")
+        task = asyncio.get_running_loop().create_task(self._query(issuer), name="keys of an issuer")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+    async def _query(self, issuer: _KnownIssuer) -> None:
+        """Run one query, and resume the requests that its answer decides."""
+        name = issuer.issuer.name
+        covered = len(issuer.waiting)
+        keys = issuer.issuer.keys
+        kid = next((one for one, _ in issuer.waiting if one and keys.find(one) is None), None)
+        content: bytes | None = None
+        good = False
+        timed_out = False
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                content, good = await self._source.issuer_keys(name, kid)
+        except TimeoutError:
+            timed_out = True
+        finally:
+            issuer.asking = False
+        issuer.asked_at = time.monotonic()
+        # A reload may have replaced the issuer meanwhile, and requests verify with the new one.
+        current = self._issuers.get(name, issuer)
+        self._take(current, content)
+        keys = current.issuer.keys
+        # The source refetches only for a key that it lacks. If it had `kid`, it may not have tried.
+        conclusive = kid is None or keys.find(kid) is None
+        waiting = issuer.waiting
+        issuer.waiting = []
+        for position, (wanted, resume) in enumerate(waiting):
+            if timed_out or keys.find(wanted) is not None or (conclusive and position < covered):
+                resume(good)
+            else:
+                issuer.waiting.append((wanted, resume))
+        if issuer.waiting:
+            self._ask(issuer)
 
     def _take(self, known: _KnownIssuer, content: bytes | None) -> None:
         """Put keys into force. Without new ones, the last ones stay."""
@@ -224,7 +250,3 @@ class AppTokens:
 def _digest_of(token: bytes) -> bytes:
     """Return the hash of a token. Clients show the same one many times in a row."""
     return sha256(token).digest()
-
-
-def _nobody(good: bool) -> None:
-    """Ignore whether the keys are up to date."""

@@ -197,3 +197,40 @@ async def test_each_cached_token_identifies_its_own_caller(
     assert callers == [f"{issuing.NAME} {name}" for name in ("ann", "ann", "bob", "bob")]
     await asyncio.sleep(0)
     assert source.fetches == 1
+
+
+async def test_tokens_with_unknown_keys_share_one_query(
+    proxy: InProcessProxy, source: KeySource
+) -> None:
+    """Each answer carries the whole key set, so one for each request would overflow a worker."""
+    await warm(proxy, bearer(token()))
+    source.content = issuing.key_set("k1", "k2")
+    before = source.fetches
+    kids = ["k2", *(f"forged-{number}" for number in range(100))]
+    outcomes = await asyncio.gather(*(proxy.send("shop", bearer(token(kid=kid))) for kid in kids))
+    assert outcomes == [ADMITTED, *["unauthorized"] * 100]
+    assert source.fetches - before <= 2
+
+
+async def test_a_new_key_is_not_refused_by_a_query_that_began_earlier(
+    proxy: InProcessProxy, source: KeySource, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await warm(proxy, bearer(token()))
+    started, answered = asyncio.Event(), asyncio.Event()
+
+    async def slow(issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
+        content = source.content
+        started.set()
+        await answered.wait()
+        return content, True
+
+    monkeypatch.setattr(source, "issuer_keys", slow)
+    forged = proxy.exchange("shop", bearer(token(kid="forged")))
+    proxy.proxy.accept(forged)
+    await started.wait()
+    source.content = issuing.key_set("k1", "k2")
+    rotated = proxy.exchange("shop", bearer(token(kid="k2")))
+    proxy.proxy.accept(rotated)
+    answered.set()
+    assert await proxy.outcome(forged) == "unauthorized"
+    assert await proxy.outcome(rotated) == ADMITTED

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from smartgw.processes.channel import HIGH_WATER, Channel
+from smartgw.processes.channel import HIGH_WATER, MOST_WAITING, Channel
 from smartgw.processes.messages import Message
 from smartgw.processes.worker import Worker
 from tests.support.servers import PATIENCE
@@ -75,4 +75,24 @@ async def test_a_worker_that_is_busy_is_sent_no_more(monkeypatch: pytest.MonkeyP
         await running
     assert done == list(range(sent))
     here.close()
+    await asyncio.sleep(0)
+
+
+async def test_one_large_message_does_not_close_the_channel() -> None:
+    """A large rollout would otherwise kill every worker, and each replacement as it starts."""
+    ours, theirs = socket.socketpair()
+    received = asyncio.Queue[str]()
+    there = await Channel.open(
+        theirs, lambda message: received.put_nowait(message["type"]), lambda: None
+    )
+    here = await Channel.open(ours, lambda message: None, lambda: received.put_nowait("closed"))
+    here.send({"type": "trials", "trials": bytes(2 * MOST_WAITING)})
+    here.send({"type": "stats"})
+    async with asyncio.timeout(PATIENCE):
+        assert [await received.get(), await received.get()] == ["trials", "stats"]
+        there.behind(True)
+        for _ in range(2 * MOST_WAITING // 16_000):
+            here.send(PART)
+        assert await received.get() == "closed", "a side that does not read is still given up"
+    there.close()
     await asyncio.sleep(0)
