@@ -8,10 +8,12 @@ import contextlib
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Protocol, cast
 
 from smartgw.admission.callers import caller_of
+from smartgw.admission.sharing import may_have_more
 from smartgw.admission.strangers import StrangerLimit
 from smartgw.admission.verified_hosts import HostClaim
 from smartgw.config.load import Settings, split_host_port
@@ -61,6 +63,8 @@ _MAX_APPS: Final = 30_000
 """Apps of the hosts that the next generation is told of, so that the message stays small."""
 _MAX_OF_HOST: Final = 64
 """Tunnels of one host to one process. It needs two, and some more while old ones finish."""
+_MAX_OPENED: Final = 120
+"""Tunnels that one host may open to one process in 60 s. Each one updates every routing table."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
 
@@ -103,6 +107,29 @@ class TunnelGateway(Protocol):
         """Apply changed and removed hosts."""
 
 
+class _TunnelShares:
+    """Counts the tunnels of one process by holder. See `HostTunnels._holder`."""
+
+    def __init__(self) -> None:
+        self._holders: dict[int, str] = {}
+        self._counts = Counter[str]()
+
+    def add(self, number: int, holder: str, capacity: int) -> bool:
+        """Count a tunnel, or return False if its holder has as many as are still free."""
+        if not may_have_more(capacity, len(self._holders), self._counts[holder]):
+            return False
+        self._holders[number] = holder
+        self._counts[holder] += 1
+        return True
+
+    def remove(self, number: int) -> None:
+        holder = self._holders.pop(number, None)
+        if holder is not None:
+            self._counts[holder] -= 1
+            if not self._counts[holder]:
+                del self._counts[holder]
+
+
 class HostTunnels:
     """The tunnels of all processes of this gateway. The pool of `state` knows the enrolments."""
 
@@ -113,6 +140,8 @@ class HostTunnels:
         self._pool = state.pool
         self.hosts = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
         self._strangers = StrangerLimit(settings.tunnels.openings, settings.tunnels.failures)
+        self._opened = StrangerLimit(openings=_MAX_OPENED, failures=0)
+        self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
         self._tokens: Mapping[str, EnrolmentToken] = {}
         self._idle: dict[str, float] = {}
@@ -207,6 +236,7 @@ class HostTunnels:
         except Exception:  # an error of ours must not leave the host without an answer
             _log.exception("an opening could not be judged")
             self.hosts.ended((asked.place_id, asked.number), TunnelEnd.LOST, time.monotonic())
+            self._release(asked.place_id, asked.number)
             return RefusedTunnel(OpeningFault.NOT_READY, "an error of the gateway; try again")
 
     async def _judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
@@ -236,13 +266,42 @@ class HostTunnels:
         places = [place for place, _ in self.hosts.tunnels(claims.host_id)]
         if places.count(asked.place_id) >= _MAX_OF_HOST:
             return RefusedTunnel(OpeningFault.OVERLOADED, "this host has too many tunnels here")
+        # Counted after the signature check, so that nobody else can use up a host's allowance.
+        if wait := self._opened.wait(f"{claims.host_id} {asked.place_id}", now, known=False):
+            detail = f"this host has opened {_MAX_OPENED} tunnels here within 60 s"
+            return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
         grant = self._grant_of(claims.host_id, described.key)
+        holder = self._holder(grant.apps if isinstance(grant, Enrolment) else admission.apps)
+        shares = self._shares.setdefault(asked.place_id, _TunnelShares())
+        if not shares.add(asked.number, holder, asked.capacity):
+            detail = "the hosts of this tenant or these apps hold their share of the connections"
+            text = f"tunnel of {claims.host_id} refused: {detail}; raise the limit of open files"
+            self._note(logging.WARNING, "share", text)
+            return RefusedTunnel(OpeningFault.OVERLOADED, detail)
         self.hosts.opened((asked.place_id, asked.number), opening, grant, time.monotonic())
         self._look()
         return AdmittedTunnel(
             *(claims.host_id, described.key, claims.boot, described.weight),
             *(opening.resets, described.http2),
+            holder=holder,
         )
+
+    def _holder(self, granted: Sequence[str]) -> str:
+        """Return whose share a host uses: its tenant's, or that of all hosts with the same grant.
+
+        It depends on the apps that the host was granted, because a host can choose the apps that
+        it announces.
+        """
+        durable = self._gateway.durable
+        for app_id in granted:
+            app = None if durable is None else durable.desired.app(app_id)
+            if app is not None and app.tenant is not None:
+                return f"tenant {app.tenant}"
+        return f"apps {','.join(sorted(granted))}"
+
+    def _release(self, place_id: str, number: int) -> None:
+        if (shares := self._shares.get(place_id)) is not None:
+            shares.remove(number)
 
     def follow(self, desired: Desired) -> list[Enrolment]:
         """Use the present enrolment tokens. Return all enrolments, those by tokens first."""
@@ -346,6 +405,7 @@ class HostTunnels:
     def ended(self, ended: EndedTunnel) -> None:
         """Record the end of a tunnel."""
         now, why = time.monotonic(), ended.end
+        self._release(ended.place_id, ended.number)
         tunnel = self.hosts.ended((ended.place_id, ended.number), why, now)
         if tunnel is not None:
             text = f"a tunnel of {tunnel.host_id} to place {ended.place_id}"
@@ -358,6 +418,7 @@ class HostTunnels:
 
     def left(self, place_id: str) -> None:
         """Record the end of a process, and of its tunnels."""
+        self._shares.pop(place_id, None)
         self.hosts.left(place_id, time.monotonic())
         self._tell()
 

@@ -216,7 +216,13 @@ class Tunnels:
         self._count += 1
         number, client = self._count, exchange.client
         asked = AskedOpening(
-            self._place_id, number, opening, nonce, client, local=_is_local(client)
+            place_id=self._place_id,
+            number=number,
+            opening=opening,
+            nonce=nonce,
+            client=client,
+            local=_is_local(client),
+            capacity=self.pools.most,
         )
         answer = await self._control.judge(asked)
         if isinstance(answer, RefusedTunnel):

@@ -44,6 +44,7 @@ class AskedOpening:
         nonce: that of the connection, None if the host did not ask for one.
         client: IP address of the caller.
         local: the connection comes from this machine.
+        capacity: the process's limit of upstream connections, which tunnels count against.
     """
 
     place_id: str
@@ -52,11 +53,17 @@ class AskedOpening:
     nonce: OpeningNonce | None
     client: str
     local: bool
+    capacity: int
 
 
 @dataclass(frozen=True, slots=True)
 class AdmittedTunnel:
-    """The answer to an opening that was accepted. `http2`: the host's app speaks it."""
+    """The answer to an opening that was accepted.
+
+    Attributes:
+        http2: the host's app speaks HTTP/2.
+        holder: whose share of connections and flow control windows the tunnel uses.
+    """
 
     host_id: str
     key: PublicKey
@@ -64,6 +71,7 @@ class AdmittedTunnel:
     weight: int
     resets: int | None
     http2: bool = False
+    holder: str = ""
 
 
 @dataclass(frozen=True, slots=True)

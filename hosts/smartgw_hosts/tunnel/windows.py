@@ -11,21 +11,31 @@ _FACTOR: Final = 4
 
 
 class Windows:
-    """The windows of one process. `left`: bytes by which they may still grow."""
+    """The windows of one process.
 
-    __slots__ = ("left",)
+    Attributes:
+        left: bytes by which they may still grow.
+        grown: bytes by which the windows of each holder have grown.
+    """
+
+    __slots__ = ("grown", "left")
 
     def __init__(self) -> None:
         self.left = GROWN
+        self.grown: dict[str, int] = {}
 
 
 class GrowingWindow:
-    """The window of one stream. Call `close` at its end."""
+    """The window of one stream. Call `close` at its end.
 
-    __slots__ = ("_all", "_passed", "size")
+    The windows of one `holder`, such as a tenant, grow by no more than is still left for others.
+    """
 
-    def __init__(self, windows: Windows) -> None:
+    __slots__ = ("_all", "_holder", "_passed", "size")
+
+    def __init__(self, windows: Windows, holder: str = "") -> None:
         self._all = windows
+        self._holder = holder
         self._passed = 0
         self.size = FIRST_WINDOW
 
@@ -39,13 +49,22 @@ class GrowingWindow:
             return False
         grown = min(_FACTOR * self.size, LAST_WINDOW)
         self._passed = 0
-        if grown - self.size > self._all.left:
+        growth = grown - self.size
+        if growth + self._all.grown.get(self._holder, 0) > self._all.left:
             return False
-        self._all.left -= grown - self.size
+        self._account(growth)
         self.size = grown
         return True
 
     def close(self) -> None:
         """Give back what the window has grown by."""
-        self._all.left += self.size - FIRST_WINDOW
-        self.size = FIRST_WINDOW
+        if self.size > FIRST_WINDOW:
+            self._account(FIRST_WINDOW - self.size)
+            self.size = FIRST_WINDOW
+
+    def _account(self, growth: int) -> None:
+        self._all.left -= growth
+        if self._holder:
+            total = self._all.grown.pop(self._holder, 0) + growth
+            if total:
+                self._all.grown[self._holder] = total

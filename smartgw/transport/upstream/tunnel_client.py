@@ -52,6 +52,7 @@ class TunnelClient(Http2Client):
         "_asked_at",
         "_due",
         "_grown",
+        "_holder",
         "_late",
         "_missed",
         "_pinged",
@@ -83,6 +84,7 @@ class TunnelClient(Http2Client):
         self._any_resets = admitted.resets == 0
         self._asked_at = 0.0
         self._due = 0.0
+        self._holder = admitted.holder
         self._late: dict[SessionStream, int] = {}
         self._missed = 0
         self._pinged = 0.0
@@ -100,7 +102,7 @@ class TunnelClient(Http2Client):
         self._h2.set_local_window_size(most * FIRST_WINDOW + GROWN)
 
     def new_stream(self) -> ClientStream:
-        return TunnelStream(self, self._h2, self._grown)
+        return TunnelStream(self, self._h2, GrowingWindow(self._grown, self._holder))
 
     @property
     def takes_requests(self) -> bool:
@@ -229,9 +231,9 @@ class TunnelStream(ClientStream):
 
     __slots__ = ("_window",)
 
-    def __init__(self, client: Http2Client, h2: ngh2.Connection, windows: Windows) -> None:
+    def __init__(self, client: Http2Client, h2: ngh2.Connection, window: GrowingWindow) -> None:
         super().__init__(client, h2)
-        self._window = GrowingWindow(windows)
+        self._window = window
 
     def take_body(self, payload: bytes, done: bool) -> None:
         super().take_body(payload, done)

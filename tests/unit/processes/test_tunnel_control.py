@@ -23,8 +23,10 @@ from smartgw.routing.tunnels import (
     TunnelEnd,
     TunnelPlace,
 )
+from smartgw.state.records import register
 from smartgw.state.state import DiscoveryState
 from smartgw.wiring import pool_settings
+from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
@@ -65,19 +67,26 @@ class Gateway:
             raise RuntimeError("an error of the gateway")
 
     async def open(
-        self, key: str = HOST, token: str | None = None, number: int = 1
+        self,
+        key: str = HOST,
+        token: str | None = None,
+        number: int = 1,
+        *,
+        host_id: str = HOST,
+        app_id: str = "shop",
+        capacity: int = 1_000,
     ) -> AdmittedTunnel | OpeningFault:
         """Judge an opening of the host with this key."""
         identity = identity_of(key)
         described = Description(
-            "http://127.0.0.1:8080", ("shop",), identity.public_key, 100, "", ""
+            "http://127.0.0.1:8080", (app_id,), identity.public_key, 100, "", ""
         )
-        said = Message(MessageKind.ANNOUNCE, HOST, 1, 1, 0, described)
+        said = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
         data = encode_opening(said, GREETING, identity, token)
         opening = read_opening(data, len(data))
         nonce = OpeningNonce(GREETING.nonce, time.monotonic())
         answer = await self.tunnels.judge(
-            AskedOpening(PLACE, number, opening, nonce, "127.0.0.1", local=True)
+            AskedOpening(PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity)
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
 
@@ -188,4 +197,40 @@ async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
     assert answers.count(OpeningFault.OVERLOADED) == 2
     gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
     assert isinstance(await gateway.open(), AdmittedTunnel)
+    await gateway.tunnels.stop()
+
+
+async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) -> None:
+    """13.12: tunnels count as upstream connections, whichever apps a tenant spreads them over."""
+    gateway = Gateway(tmp_path, "enrolment")
+    tenants = {"a1": "acme", "a2": "acme", "a3": "acme", "b1": "other"}
+    key = identity_of(HOST).public_key
+    for app_id, tenant in tenants.items():
+        await gateway.durable.write(register(app_id=app_id, tenant=tenant))
+    enrolments = [Enrolment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
+    gateway.state.pool.enrol(enrolments, time.monotonic(), time.time())
+
+    async def admitted(app_id: str, number: int) -> bool:
+        answer = await gateway.open(number=number, host_id=app_id, app_id=app_id, capacity=20)
+        assert isinstance(answer, AdmittedTunnel) or answer is OpeningFault.OVERLOADED
+        return isinstance(answer, AdmittedTunnel)
+
+    assert sum([await admitted(f"a{number % 3 + 1}", number) for number in range(30)]) == 10
+    gateway.tunnels.ended(EndedTunnel(PLACE, 0, TunnelEnd.LOST))
+    assert await admitted("a1", 30)
+    assert await admitted("b1", 31)
+    assert not await admitted("a1", 32)
+    gateway.tunnels.left(PLACE)
+    assert await admitted("a1", 33)
+    await gateway.tunnels.stop()
+
+
+async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
+    """13.12: every tunnel that opens or ends changes the routing table of every process."""
+    gateway = Gateway(tmp_path, "first-use")
+    for number in range(120):
+        assert isinstance(await gateway.open(number=number), AdmittedTunnel)
+        gateway.tunnels.ended(EndedTunnel(PLACE, number, TunnelEnd.LOST))
+    assert await gateway.open() is OpeningFault.TOO_MANY
+    assert isinstance(await gateway.open(host_id="neighbor"), AdmittedTunnel)
     await gateway.tunnels.stop()
