@@ -1,14 +1,16 @@
 """An account with a certificate authority, and its orders by ACME (RFC 8555).
 
-Every call blocks, so run it in a thread. Calls of one account run one after the other.
+Every call blocks, so run it in a thread. Concurrent calls use separate connections, so a slow
+validation delays no other order.
 """
 
 import contextlib
 import json
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -121,34 +123,19 @@ class Account:
         ca_file: Path | None = None,
         external: ExternalAccount | None = None,
     ) -> None:
-        self._external = external
         self.facts: AuthorityFacts | None = None
-        self._directory = directory
-        private = serialization.load_pem_private_key(key, None)
-        assert isinstance(private, ec.EllipticCurvePrivateKey)
-        self._key = JWKEC(key=private)
-        self._last = _Answer()
-        self._one = threading.Lock()
-        self._network = _Network(
-            self._key,
-            alg=ES256,
-            verify_ssl=True if ca_file is None else str(ca_file),  # type: ignore[arg-type]
-            user_agent="smart-gateway",
-            timeout=_NETWORK_SECONDS,
-        )
-        self._network.session.hooks["response"].append(self._heard)
-        self._client: client.ClientV2 | None = None
+        self._connect = partial(_Connection, directory, key, ca_file, external)
+        self._idle = [self._connect()]
+        self._registering = threading.Lock()
 
     def ask(self) -> AuthorityFacts:
         """Return the authority's properties. They are requested once. Raises OrderFailed."""
-        if self.facts is None:
-            with self._one:
-                try:
-                    self._open()
-                except _FAULTS as error:
-                    raise self._failure(Step.ACCOUNT, error) from None
-        assert self.facts is not None
-        return self.facts
+        # Concurrent first requests could create two accounts for one key.
+        with self._registering:
+            if self.facts is None:
+                with self._connection() as connection:
+                    self.facts = connection.register()
+            return self.facts
 
     def order(
         self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
@@ -159,13 +146,14 @@ class Account:
 
         Raises OrderFailed.
         """
-        with self._one:
+        self.ask()
+        with self._connection() as connection:
             try:
-                return self._order(wanted, prove)
+                return connection.order(wanted, prove)
             except OrderFailed as failed:
                 if failed.consequence.then is not Then.WITHOUT_REPLACES:
                     raise
-            return self._order(replace(wanted, replaces=""), prove)
+            return connection.order(replace(wanted, replaces=""), prove)
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
         """Return the suggested time of renewal (RFC 9773) or None, and the seconds until the next
@@ -173,21 +161,71 @@ class Account:
 
         Raises OrderFailed.
         """
-        with self._one:
-            try:
-                authority = self._open()
-                if "renewalInfo" not in authority.directory.to_partial_json():
-                    return None, DAY
-                url = f"{authority.directory['renewalInfo']}/{id}"
-                answer = self._network.get(url, content_type="application/json")
-                window = messages.RenewalInfo.from_json(answer.json()).suggested_window
-            except _FAULTS as error:
-                raise self._failure(Step.ACCOUNT, error) from None
-            again = self._last.retry_after or _ASK_AGAIN
+        self.ask()
+        with self._connection() as connection:
+            return connection.renewal_window(id)
+
+    @contextlib.contextmanager
+    def _connection(self) -> Iterator["_Connection"]:
+        """Lend a connection that no other thread is using."""
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = self._connect()
+        try:
+            yield connection
+        finally:
+            # The authority may have replaced the account after an error.
+            self.facts = connection.facts or self.facts
+            self._idle.append(connection)
+
+
+class _Connection:
+    """An ACME client for one thread at a time. See `Account` for arguments and methods."""
+
+    def __init__(
+        self, directory: str, key: bytes, ca_file: Path | None, external: ExternalAccount | None
+    ) -> None:
+        self._external = external
+        self.facts: AuthorityFacts | None = None
+        self._directory = directory
+        private = serialization.load_pem_private_key(key, None)
+        assert isinstance(private, ec.EllipticCurvePrivateKey)
+        self._key = JWKEC(key=private)
+        self._last = _Answer()
+        self._network = _Network(
+            self._key,
+            alg=ES256,
+            verify_ssl=True if ca_file is None else str(ca_file),  # type: ignore[arg-type]
+            user_agent="smart-gateway",
+            timeout=_NETWORK_SECONDS,
+        )
+        self._network.session.hooks["response"].append(self._heard)
+        self._client: client.ClientV2 | None = None
+
+    def register(self) -> AuthorityFacts:
+        try:
+            self._open()
+        except _FAULTS as error:
+            raise self._failure(Step.ACCOUNT, error) from None
+        assert self.facts is not None
+        return self.facts
+
+    def renewal_window(self, id: str) -> tuple[Period | None, int]:
+        try:
+            authority = self._open()
+            if "renewalInfo" not in authority.directory.to_partial_json():
+                return None, DAY
+            url = f"{authority.directory['renewalInfo']}/{id}"
+            answer = self._network.get(url, content_type="application/json")
+            window = messages.RenewalInfo.from_json(answer.json()).suggested_window
+        except _FAULTS as error:
+            raise self._failure(Step.ACCOUNT, error) from None
+        again = self._last.retry_after or _ASK_AGAIN
         span = Period(int(window.start.timestamp()), int(window.end.timestamp()))
         return span, min(DAY, max(MINUTE, again))
 
-    def _order(
+    def order(
         self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
     ) -> tuple[bytes, bytes]:
         deadline = datetime.now() + LONGEST

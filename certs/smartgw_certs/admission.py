@@ -38,12 +38,13 @@ class Used:
     """The used part of the authority's rate limits.
 
     These are new orders in 3 hours, and certificates in 7 days for the registered domain and for
-    this exact name.
+    this exact name. `of_tenant` is the part of `orders` that the domain's tenant has placed.
     """
 
     orders: int = 0
     of_domain: int = 0
     of_name: int = 0
+    of_tenant: int = 0
 
 
 LIMITS: Final = Used(300, 50, 5)
@@ -128,10 +129,12 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
 
 
 def _exhausted(used: Used) -> bool:
+    # A tenant may use as many orders as are still left, so some always remain for the others.
+    if 5 * (used.orders + used.of_tenant) >= 4 * LIMITS.orders:
+        return True
     return any(
         5 * count >= 4 * most
         for count, most in (
-            (used.orders, LIMITS.orders),
             (used.of_domain, LIMITS.of_domain),
             (used.of_name, LIMITS.of_name),
         )

@@ -190,8 +190,10 @@ class Authority:
             await self._turn(ip)
             return await _exchange(question, ip, self._port)
 
-        found = await asyncio.gather(*map(one, servers.values()))
-        return dict(zip(servers, found, strict=True))
+        # A zone can point all its server names at one address, to fill that server's queue.
+        ips = list(dict.fromkeys(servers.values()))
+        found = dict(zip(ips, await asyncio.gather(*map(one, ips)), strict=True))
+        return {server: found[ip] for server, ip in servers.items()}
 
     async def _turn(self, ip: str) -> None:
         """Wait until a server may be asked again."""

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
+from weakref import WeakValueDictionary
 
 from smartgw.certificates.authorities import KNOWN, LOCAL, Authorities
 from smartgw.certificates.dns_proofs import DnsProofs
@@ -50,6 +51,7 @@ class Orderer:
         self._settings = settings
         self._vault, self._proofs, self._wall = vault, proofs, wall
         self.looks, self._witnesses = looks, witnesses
+        self._ordering = WeakValueDictionary[str, asyncio.Lock]()
 
     async def order(
         self, order: HeldOrder, site: Site, authority: str, used: Used
@@ -110,7 +112,11 @@ class Orderer:
             shown = self._prove(order, proofs, site.shown_at)
             asyncio.run_coroutine_threadsafe(shown, loop).result()
 
-        return await in_thread(lambda: account.order(wanted, prove))
+        # A tenant's orders run one at a time, because two of its names can share a DNS challenge
+        # record. Its servers decide how long validation takes, so nobody else waits for them.
+        queue = "gateway" if site.app_id is None else f"tenant {before.tenant}"
+        async with self._ordering.setdefault(queue, asyncio.Lock()):
+            return await in_thread(lambda: account.order(wanted, prove))
 
     # ---- before the order ----
 
@@ -230,4 +236,5 @@ class Orderer:
             lately=record.lately,
             issues=(*issues, int(now))[-MOST_ISSUES:],
             unseen=record.unseen,
+            tenant=record.tenant,
         )

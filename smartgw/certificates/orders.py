@@ -37,6 +37,7 @@ from smartgw.certificates.usage import RecentOrders
 from smartgw.certificates.witnesses import GATEWAYS, Witnesses
 from smartgw.config.certificate_files import ends_in
 from smartgw.config.load import Settings
+from smartgw.domain_checks.turns import LookTurns
 from smartgw.domains.names import WILDCARD
 from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
 from smartgw.state.desired import Desired, StateDifference
@@ -52,8 +53,9 @@ from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import turn
 from smartgw_hosts.tasks import end
 
-AT_ONCE: Final = 8
-"""Attempts under way; those with one authority take turns once they order."""
+AT_ONCE: Final = 16
+"""Concurrent attempts for apps, of which one tenant gets half at most. The gateway's own names
+need no slot."""
 AGAIN: Final = 60.0
 """Seconds until a name is looked at again that cannot be ordered now."""
 COVERED: Final = 3_600.0
@@ -77,6 +79,20 @@ class _Known:
     record: CertificateRecord
     written: float
     revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Pause:
+    """A pause in ordering. `count` is the number of consecutive pauses."""
+
+    until: float = 0.0
+    count: int = 0
+    reason: str = ""
+
+
+_NO_PAUSE: Final = _Pause()
+_PLATFORM: Final = ""
+"""In place of a tenant, for the gateway's own names and for apps without a tenant."""
 
 
 class CertificateOrders:
@@ -122,7 +138,9 @@ class CertificateOrders:
         self._recent = RecentOrders()
         self._overview = Overview()
         self._attempts: dict[str, asyncio.Task[None]] = {}
-        self._resting = (0.0, 0, "")
+        self._turns = LookTurns(AT_ONCE)
+        self._caught_up = False
+        self._pauses: dict[str, _Pause] = {}
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
 
@@ -262,33 +280,63 @@ class CertificateOrders:
         while True:
             self._wake.clear()
             now, wait = self._wall(), AGAIN
-            followed = self._bucket.loaded and not self._bucket.fault and not self._backlog
-            ready = followed and now >= self._resting[0]
-            if ready and self._registering is None:
-                registering = self.authorities.register()
-                self._registering = asyncio.create_task(registering, name="acme accounts")
-            while ready and self._due and len(self._attempts) < AT_ONCE:
-                at, name = self._due[0]
-                if at > now:
-                    wait = min(wait, at - now)
-                    break
-                heapq.heappop(self._due)
-                if self._planned.get(name) == at and name not in self._attempts:
-                    task = asyncio.create_task(self._attempt(name), name="certificate attempt")
-                    self._attempts[name] = task
+            # Only the first backlog holds up orders: a tenant that keeps writing can refill it.
+            self._caught_up = self._caught_up or (self._bucket.loaded and not self._backlog)
+            followed = self._caught_up and self._bucket.loaded and not self._bucket.fault
+            if followed and now >= self._pauses.get(_PLATFORM, _NO_PAUSE).until:
+                if self._registering is None:
+                    registering = self.authorities.register()
+                    self._registering = asyncio.create_task(registering, name="acme accounts")
+                self._begin(now)
+                if self._due:
+                    wait = min(wait, self._due[0][0] - now)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait):
                     await self._wake.wait()
 
-    async def _attempt(self, name: str) -> None:
-        """Order a certificate if it is due, and plan the next check."""
+    def _begin(self, now: float) -> None:
+        """Queue the names that are due, and start attempts while their tenants have slots."""
+        for _ in range(_AT_A_TIME):
+            if not self._due or self._due[0][0] > now:
+                break
+            at, name = heapq.heappop(self._due)
+            if self._planned.get(name) != at or name in self._attempts:
+                continue
+            site = self._site(name)
+            if site is not None and site.app_id is None:
+                self._start(name, slot=None)
+            else:
+                app_id = "" if site is None else site.app_id or ""
+                self._turns.wait(self._tenant(site), name, app_id=app_id)
+        while (turn := self._turns.begin()) is not None:
+            tenant, name = turn
+            planned = self._planned.get(name)
+            # The name may have been removed or postponed while it was queued.
+            if planned is None or planned > now or name in self._attempts:
+                self._turns.end(tenant)
+            else:
+                self._start(name, slot=tenant)
+
+    def _start(self, name: str, *, slot: str | None) -> None:
+        attempt = self._attempt(name, slot)
+        self._attempts[name] = asyncio.create_task(attempt, name="certificate attempt")
+
+    def _tenant(self, site: Site | None) -> str:
+        app = None if site is None or site.app_id is None else self._desired().app(site.app_id)
+        return _PLATFORM if app is None else app.tenant or _PLATFORM
+
+    async def _attempt(self, name: str, slot: str | None) -> None:
+        """Order a certificate if it is due, and plan the next check.
+
+        `slot` is the tenant whose slot the attempt holds, or None.
+        """
         # The name may change meanwhile, so check it again soon.
         again = SPREAD
         try:
             site, known = self._site(name), self._known(name)
             if site is not None:
                 again = await self._consider(name, site)
-            elif known is not None:
+            elif known is not None and not self._backlog:  # the backlog may hold its domain
                 key = certificate_key(name)
                 await self._bucket.write(key, None, self._bucket.revision(key))
         except (Conflict, StateUnavailable) as error:
@@ -299,10 +347,16 @@ class CertificateOrders:
             again = AGAIN
         finally:
             del self._attempts[name]
+            if slot is not None:
+                self._turns.end(slot)
+            self._wake.set()
         self._plan(name, self._wall() + again)
 
     async def _consider(self, name: str, site: Site) -> float:
         known, now = self._known(name), self._wall()
+        tenant = self._tenant(site)
+        if (paused := self._pauses.get(tenant, _NO_PAUSE).until - now) > 0:
+            return min(paused, AGAIN)
         # Read later, it could be that of another gateway's order, which ours would replace.
         revision = self._bucket.revision(certificate_key(name))
         record = CertificateRecord(site.names) if known is None else known.record
@@ -332,9 +386,14 @@ class CertificateOrders:
         used = Used()
         if authority in KNOWN:
             # In a thread, for the first time it reads a long list.
-            used = await asyncio.to_thread(self._recent.used, name, now)
+            used = await asyncio.to_thread(self._recent.used, name, now, tenant)
         began = replace(
-            record, names=site.names, holder=self._settings().gateway, answers=(), looking=False
+            record,
+            names=site.names,
+            holder=self._settings().gateway,
+            answers=(),
+            looking=False,
+            tenant=tenant,
         )
         order = HeldOrder(self._bucket, began, revision)
         site = replace(site, shown_at=place)
@@ -346,16 +405,26 @@ class CertificateOrders:
             raise
         reason = order.record.reason
         if not reason:
-            self._resting = (0.0, 0, "")
+            self._resume(tenant)
         elif follows is not None and not follows.failed:
-            self._rest(reason)
+            self._pause(tenant, reason)
         return 0.0
 
-    def _rest(self, reason: str) -> None:
-        """Delay all orders, because an authority is down or an operator has to act."""
-        now, (until, count, _) = self._wall(), self._resting
-        if now >= until:
-            self._resting = (now + min(LONGEST_REST, 60.0 * 2**count), count + 1, reason)
+    def _pause(self, tenant: str, reason: str) -> None:
+        """Delay orders, because an authority is down or an operator has to act.
+
+        A tenant's domain may have provoked the error, so it pauses only that tenant's orders. An
+        error in one of the platform's orders pauses all of them.
+        """
+        now = self._wall()
+        last = self._pauses.get(tenant, _NO_PAUSE)
+        if now >= last.until:
+            seconds = min(LONGEST_REST, 60 * 2**last.count)
+            self._pauses[tenant] = _Pause(now + seconds, last.count + 1, reason)
+
+    def _resume(self, tenant: str) -> None:
+        self._pauses.pop(tenant, None)
+        self._pauses.pop(_PLATFORM, None)
 
     def _above(self, name: str) -> Iterator[Certificate]:
         """Yield the certificates of wildcards that cover a hostname."""
@@ -392,7 +461,7 @@ class CertificateOrders:
             unseen=record.unseen or record.looks > 0,
         )
         await self._bucket.write(key, asked.encode(), self._bucket.revision(key))
-        self._resting = (0.0, 0, "")
+        self._resume(self._tenant(site))
         return True
 
     async def bring(self, name: str, chain: bytes, key: bytes) -> None:
@@ -467,10 +536,10 @@ class CertificateOrders:
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now with the certificates of the gateways' own names."""
         now = self._wall()
-        until, _, why = self._resting
+        pause = self._pauses.get(_PLATFORM, _NO_PAUSE)
         general = self._sleeping.locked or self._bucket.fault
-        if not general and until > now:
-            general = f"all orders wait until {_moment(until)}: {why}"
+        if not general and pause.until > now:
+            general = f"all orders wait until {_moment(pause.until)}: {pause.reason}"
         for name in self._own:
             known = self._known(name)
             if self._obstacles.get(name) == Obstacle.COVERED:

@@ -76,6 +76,8 @@ class CertificateRecord:
         issues: times of the certificates for it in the last 7 days.
         wanted: someone requested a new one.
         unseen: order it although the gateway's own check fails.
+        tenant: whose share the last order used, empty for the platform's. It is stored so that
+            deleting a domain does not give its orders back.
     """
 
     names: tuple[str, ...]
@@ -101,6 +103,7 @@ class CertificateRecord:
     issues: tuple[int, ...] = ()
     wanted: bool = False
     unseen: bool = False
+    tenant: str = ""
 
     @property
     def issued(self) -> Issued | None:
@@ -158,7 +161,10 @@ class CertificateRecord:
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        return encode(asdict(self))
+        members = asdict(self)
+        if not self.tenant:
+            del members["tenant"]
+        return encode(members)
 
     @classmethod
     def decode(cls, key: str, value: bytes) -> Self:

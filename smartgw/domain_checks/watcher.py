@@ -13,6 +13,7 @@ from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from smartgw.domain_checks.prober import ProofProber, Seen
 from smartgw.domain_checks.turns import LookTurns
@@ -32,6 +33,8 @@ from smartgw_hosts.tasks import end
 
 AT_ONCE: Final = 32
 """Looks under way."""
+MAX_REQUESTED: Final = 4
+"""Concurrent checks that one tenant has requested through the API. Further ones wait."""
 ATTEMPTS: Final = 6
 SHOWN: Final = 3
 """Domains that status names."""
@@ -101,6 +104,7 @@ class DomainWatcher:
         self._present_until = 0.0
         self._due: list[tuple[float, str]] = []
         self._turns = LookTurns(AT_ONCE)
+        self._requested = WeakValueDictionary[str, asyncio.Semaphore]()
         self._looking: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -168,8 +172,10 @@ class DomainWatcher:
         watched = self._watched.get(key)
         if watched is not None and watched.record.state not in life.OVER:
             watched.checked = self._wall()
-            planned = watched.due
-            self._plan_next(key, planned, await self.look(watched.record, asked=True))
+            holder = self._slot_holder(watched.record.app_id)
+            async with self._requested.setdefault(holder, asyncio.Semaphore(MAX_REQUESTED)):
+                planned = watched.due
+                self._plan_next(key, planned, await self.look(watched.record, asked=True))
 
     async def stop(self) -> None:
         """Stop all checks."""
@@ -309,15 +315,22 @@ class DomainWatcher:
             due, key = heapq.heappop(self._due)
             watched = self._watched.get(key)
             if watched is not None and watched.due == due and key not in self._looking:
-                self._turns.wait(watched.record.app_id, key, first=due == SOONEST)
+                app_id = watched.record.app_id
+                holder = self._slot_holder(app_id)
+                self._turns.wait(holder, key, app_id=app_id, first=due == SOONEST)
         while (turn := self._turns.begin()) is not None:
-            app_id, key = turn
+            holder, key = turn
             watched = self._watched.get(key)
             # While it waited somebody may have looked, or it may be gone.
             if watched is None or watched.due > now or key in self._looking:
-                self._turns.end(app_id)
+                self._turns.end(holder)
             else:
-                self._looking[key] = asyncio.create_task(self._look(app_id, key), name="domain")
+                self._looking[key] = asyncio.create_task(self._look(holder, key), name="domain")
+
+    def _slot_holder(self, app_id: str) -> str:
+        """Return whose share a check uses: the tenant's, or the app's own if it has no tenant."""
+        app = self._durable.desired.app(app_id)
+        return f"app {app_id}" if app is None or app.tenant is None else f"tenant {app.tenant}"
 
     async def _be_present(self, now: float) -> None:
         """Report to the other gateways that this one checks its share of domains."""
@@ -339,7 +352,7 @@ class DomainWatcher:
         there = {gateway for gateway, at in self._probers.items() if at >= since}
         return self._gateway == max(there | {self._gateway}, key=partial(_rank, key))
 
-    async def _look(self, app_id: str, key: str) -> None:
+    async def _look(self, holder: str, key: str) -> None:
         watched, due, began = self._watched.get(key), None, self._wall()
         try:
             if watched is not None:
@@ -353,7 +366,7 @@ class DomainWatcher:
             due = self._wall() + AGAIN
         finally:
             del self._looking[key]
-            self._turns.end(app_id)
+            self._turns.end(holder)
             self._wake.set()
         self._plan_next(key, began, due)
 

@@ -8,13 +8,13 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.load import Settings, split_host_port
 from smartgw.probes.core.findings import ANY_LABEL, ProbeTicket, Sighting, result_of
 from smartgw.probes.core.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
+from smartgw.probes.core.queue import Probed, ProbeQueue
 from smartgw.probes.look import MAX_ADDRESSES, look
 from smartgw.problems.report import MAX_GATEWAYS, GatewayReport
 from smartgw.processes.data_plane import LocalDataPlane
@@ -52,15 +52,6 @@ class ProbingGateway(Protocol):
     def view(self) -> ClusterView: ...
 
 
-@dataclass(slots=True)
-class _Probed:
-    """A changed hostname. `due` is monotonic, and infinite once it fits."""
-
-    result: dict[str, Any]
-    due: float
-    pause: float = _FIRST_SECONDS
-
-
 class Probes:
     """Create it in its loop, let it `follow` the state in force, and `stop` it.
 
@@ -81,7 +72,7 @@ class Probes:
         self._told = ProbedGateway(self._name, -1, frozenset(), ())
         self._desired: Desired | None = None
         self._orders: dict[str, PendingOrder] = {}
-        self._names: dict[str, _Probed] = {}
+        self._names = ProbeQueue(MAX_NAMES)
         self._resolver = CachingResolver()
         self._task = asyncio.create_task(self._run(), name="probes")
         gateway.watch.on_report.append(self._heard)
@@ -109,7 +100,7 @@ class Probes:
 
     def results(self) -> list[dict[str, Any]]:
         """Return the last result for each changed hostname, the unverified ones first."""
-        found = (one.result for one in self._names.values())
+        found = (one.result for one in self._names)
         return sorted(found, key=lambda result: (result["state"], result["hostname"]))
 
     # ---- nonces ----
@@ -139,7 +130,7 @@ class Probes:
         if before is not None and len(difference.apps) <= MAX_CHANGE:
             had, has = (_hostnames(state, difference.apps) for state in (before, desired))
             for name in had - has:
-                self._names.pop(name, None)
+                self._names.remove(name)
             self._doubt(has - had)
 
     def ordered(self, changes: Mapping[str, PendingOrder | None]) -> None:
@@ -152,12 +143,16 @@ class Probes:
 
     def _doubt(self, names: Iterable[str]) -> None:
         for name in names if self._gateway.settings.domains.probe else ():
-            self._names.pop(name, None)
-            if len(self._names) >= MAX_NAMES:
-                del self._names[next(iter(self._names))]
             unseen = {"state": "unverified", "expected": None, "seen": (), "findings": ()}
             due = time.monotonic() + _FIRST_SECONDS
-            self._names[name] = _Probed({"hostname": name, **unseen}, due)
+            probed = Probed({"hostname": name, **unseen}, due, pause=_FIRST_SECONDS)
+            self._names.add(name, self._tenant_of(name), probed)
+
+    def _tenant_of(self, hostname: str) -> str:
+        """Return the tenant that serves a hostname, or "" for the gateway's own names."""
+        if self._desired is None:
+            return ""
+        return self._desired.tenant_of(self._desired.holder(hostname) or "") or ""
 
     # ---- looking ----
 
@@ -168,9 +163,9 @@ class Probes:
             if brought is not self._own.brought:
                 before, brought = brought, self._own.brought
                 self._doubt(name for one in {*brought} - {*before} for name in one.names)
-            name = min(self._names, key=lambda name: self._names[name].due, default=None)
-            if name is None or (probed := self._names[name]).due > time.monotonic():
+            if (due := self._names.next_due(time.monotonic())) is None:
                 continue
+            name, probed = due
             try:
                 probed.result = await self._probe(name.replace("*.", ANY_LABEL))
             except Exception:  # an error of ours must not leave the other names unseen

@@ -5,6 +5,7 @@ No test calls a scheduler. Each one shortens the intervals it depends on and wai
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -13,6 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import acme.client
 import dns.message
 import dns.rdatatype
 import dns.rrset
@@ -26,16 +28,19 @@ from smartgw.config.load import Settings
 from smartgw.gateway_bus import make_bus
 from smartgw.nameserver import Nameserver
 from smartgw.problems.problem import ProblemId, Severity
-from smartgw.state.desired import Desired
+from smartgw.state.desired import StateDifference
 from smartgw.state.durable import Conflict
+from smartgw.state.records import register
 from smartgw.state.vault import Vault, make_vault, sealed_by
 from smartgw_certs import account, lease, schedule
 from smartgw_certs.checks import read
 from smartgw_certs.choice import Certificate
 from smartgw_certs.local import SITE_TERM, new_authority
 from smartgw_certs.pending import PendingOrder
+from smartgw_certs.refusals import Consequence, Then
 from smartgw_certs.schedule import DAY
 from smartgw_dns.zones.catalog import Catalog
+from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, missing
@@ -63,6 +68,7 @@ class Gateway:
         vault = make_vault(settings)
         assert vault is not None
         self.settings = settings
+        self.state = MemoryStore()
         self.files: list[Certificate] = []
         self.pending: dict[str, PendingOrder | None] = {}
         no_zones = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
@@ -71,7 +77,7 @@ class Gateway:
             vault=vault,
             make_bus=partial(make_bus, settings, "certificates", lambda: None),
             nameserver=lambda: no_zones,
-            desired=Desired,
+            desired=lambda: self.state.desired,
             brought=lambda: self.files,
             serve=self._serve,
             shown=lambda: lambda: True,
@@ -119,6 +125,16 @@ class Gateway:
         """Change the gateway's hostnames, as a configuration reload does."""
         self.settings = self.settings.model_copy(update={"hostnames": hostnames})
         self.orders.configure()
+
+    async def add_app(self, tenant: str, hostname: str) -> None:
+        """Register an app of a tenant with one hostname."""
+        app_id = hostname.partition(".")[0]
+        await self.state.write(register(app_id=app_id, hostnames=[hostname], tenant=tenant))
+        self.service.follow(self.state.desired, StateDifference(apps=frozenset([app_id])))
+
+    def pauses(self, tenant: str = "") -> int:
+        """Return how many times in a row a tenant's orders, or all orders, have been paused."""
+        return self.orders._pauses.get(tenant, orders._NO_PAUSE).count
 
     def problems(self, name: str = NAME) -> dict[ProblemId, Any]:
         faults = self.service.faults()
@@ -364,7 +380,7 @@ async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     monkeypatch.setattr(orders, "AGAIN", 0.1)
     ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
     gateway = await fleet.start(ca)
-    await until(lambda: gateway.orders._resting[1] >= 2)
+    await until(lambda: gateway.pauses() >= 2)
     record = gateway.record()
     assert "cannot be reached" in record.reason
     assert (record.failures, record.lately) == (0, ())
@@ -372,7 +388,7 @@ async def test_orders_pause_while_the_ca_is_down_and_then_resume(
 
     async with ca:
         await gateway.certificate()
-        await until(lambda: gateway.orders._resting[1] == 0)
+        await until(lambda: gateway.pauses() == 0)
     assert not gateway.problems()
 
 
@@ -382,7 +398,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Flee
     gateway = await fleet.start(ca, hostnames=[])
     await gateway.certificate(BASE_DOMAIN)  # any success ends a pause, so this one comes first
     gateway.serve_hostnames(NAME)
-    await until(lambda: gateway.orders._resting[1])
+    await until(lambda: gateway.pauses())
     async with ca:
         gateway.serve_hostnames(NAME, other)
         await asyncio.sleep(0.3)  # several times the delay before a first order
@@ -464,6 +480,71 @@ async def test_an_overdue_renewal_is_reported(
     assert {problem: fault.severity for problem, fault in problems.items()} == expected
     for fault in problems.values():
         assert "unauthorized; next attempt at" in fault.facts["why"]
+
+
+# ---- tenants ----
+
+
+async def test_stalled_validations_of_a_tenant_delay_nobody_else(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A tenant's servers decide how long the CA needs to validate its domains."""
+    stalled, released = threading.Event(), threading.Event()
+    poll = acme.client.ClientV2.poll_authorizations
+
+    def stall(client: acme.client.ClientV2, order: Any, deadline: Any) -> Any:
+        if order.body.identifiers[0].value.startswith("noisy"):
+            stalled.set()
+            released.wait()
+        return poll(client, order, deadline)
+
+    monkeypatch.setattr(acme.client.ClientV2, "poll_authorizations", stall)
+    gateway = await fleet.start(pebble, hostnames=[])
+    try:
+        for number in range(2 * orders.AT_ONCE):
+            await gateway.add_app("noisy", f"noisy{number}.example.com")
+        await until(stalled.is_set)
+        await gateway.add_app("quiet", "quiet.example.com")
+        gateway.serve_hostnames(NAME)
+        assert (await gateway.certificate("quiet.example.com")).tenant == "quiet"
+        await gateway.certificate(NAME)
+    finally:
+        await fleet.stop(gateway)
+        released.set()
+
+
+async def test_a_server_error_for_a_tenants_domain_pauses_only_that_tenant(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = account.Account.order
+    failed: list[str] = []
+
+    def fail(self: account.Account, wanted: account.OrderWanted, prove: Any) -> Any:
+        if wanted.names[0].startswith("noisy"):
+            failed.append(wanted.names[0])
+            raise account.OrderFailed("serverInternal", Consequence(Then.ALL_WAIT))
+        return place(self, wanted, prove)
+
+    monkeypatch.setattr(account.Account, "order", fail)
+    gateway = await fleet.start(pebble, hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)
+    await gateway.add_app("noisy", "noisy.example.com")
+    await gateway.wait_for(lambda record: record.reason, "noisy.example.com")
+    await gateway.add_app("quiet", "quiet.example.com")
+    await gateway.certificate("quiet.example.com")
+    assert failed == ["noisy.example.com"]
+
+
+async def test_a_backlog_of_changes_does_not_hold_up_orders(fleet: Fleet) -> None:
+    gateway = await fleet.start(hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)
+
+    def keep_writing(key: str) -> None:
+        gateway.orders._backlog.add(keep_writing, [key])
+
+    keep_writing("noisy")
+    gateway.serve_hostnames(PRIVATE_CA_NAME)
+    await gateway.certificate(PRIVATE_CA_NAME)
 
 
 # ---- several gateways ----

@@ -16,10 +16,10 @@ from smartgw.certificates import dns_proofs
 from smartgw.certificates.dns_proofs import DnsProofs
 from smartgw.certificates.held_order import NotOrdered
 from smartgw.certificates.own_look import OwnLook
-from smartgw.certificates.records import CertificateRecord
+from smartgw.certificates.records import CertificateRecord, certificate_key
 from smartgw.certificates.usage import RecentOrders
 from smartgw.nameserver import Nameserver
-from smartgw_certs.admission import Used
+from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
 from smartgw_certs.caa import CaaQuestion, CaaVerdict
 from smartgw_certs.refusals import Consequence, Then
 from smartgw_certs.schedule import DAY, HOUR
@@ -97,6 +97,30 @@ def test_limits_count_what_the_registered_domain_had() -> None:
     assert recent.used("a.example.co.uk", NOW) == Used(3, 4, 2)
 
 
+def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
+    """9.2: the counts come from stored records, so they outlast the domain and a restart."""
+    recent = RecentOrders()
+
+    def order(name: str, tenant: str) -> bool:
+        verdict = admit(
+            Wanted(name, served=True, retired=False, next_at=0),
+            NOW,
+            on=True,
+            others=(),
+            open_ways=[Way.HTTP],
+            caa=[Way.HTTP],
+            used=recent.used(name, NOW, tenant),
+        )
+        if verdict is not Obstacle.LIMITS:
+            stored = CertificateRecord((name,), lately=(NOW,), tenant=tenant).encode()
+            recent.note(CertificateRecord.decode(certificate_key(name), stored), NOW)
+        return verdict is not Obstacle.LIMITS
+
+    assert sum(order(f"noisy{number}.com", "noisy") for number in range(300)) == 120
+    assert order("quiet.com", "quiet")
+    assert sum(order(f"platform{number}.com", "") for number in range(300)) == 119
+
+
 def _caa(query: dns.message.Message) -> dns.message.Message:
     """Answer as the DNS of example.com, whose apps stand below an alias."""
     answer = dns.message.make_response(query, recursion_available=True)
@@ -148,6 +172,24 @@ def _leading_here(query: dns.message.Message) -> dns.message.Message:
     if kind in found:
         answer.answer.append(dns.rrset.from_text(asked.name, 60, "IN", kind, found[kind]))
     return answer
+
+
+async def test_server_names_with_one_address_cost_one_question() -> None:
+    """7.6: a zone could otherwise fill the queue of a name server that other tenants use too."""
+    questions: list[dns.message.Message] = []
+
+    def count(query: dns.message.Message) -> dns.message.Message:
+        questions.append(query)
+        return missing(query)
+
+    resolver, server = Resolver(_leading_here), Resolver(count)
+    authority = Authority(Catalog, [resolver.address], lambda _: None, port=server.address[1])
+    names = [f"ns{number}.example.com" for number in range(13)]
+    answers = await authority.ask_named(names, "example.com", "TXT")
+    resolver.close()
+    server.close()
+    assert {name: one.rcode for name, one in answers.items()} == dict.fromkeys(names, "NXDOMAIN")
+    assert len(questions) == 1
 
 
 async def test_a_zone_at_another_server_is_updated() -> None:

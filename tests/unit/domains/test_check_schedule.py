@@ -39,3 +39,11 @@ def test_apps_take_turns() -> None:
     turns.end("few")
     turns.end("many")
     assert turns.begin() == ("many", "now")
+
+
+def test_the_apps_of_a_tenant_take_turns_within_its_share() -> None:
+    turns = LookTurns(4)
+    for key in ("a1", "a2", "a3"):
+        turns.wait("acme", key, app_id="a")
+    turns.wait("acme", "b1", app_id="b")
+    assert [turns.begin() for _ in range(3)] == [("acme", "a1"), ("acme", "b1"), None]

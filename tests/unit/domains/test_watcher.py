@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from smartgw.domain_checks.prober import Claim, Seen
-from smartgw.domain_checks.watcher import AT_ONCE, DomainWatcher
+from smartgw.domain_checks.watcher import AT_ONCE, MAX_REQUESTED, DomainWatcher
 from smartgw.domains.life import DAY, HOUR, ClaimState
 from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
 from smartgw.problems.judge import judge
@@ -25,7 +25,7 @@ SILENT = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
 
 @dataclass
 class Dns:
-    """What one cluster sees of the proofs, by app; those of `slow` it waits for without end."""
+    """What one cluster sees of the proofs, by app. Apps that start with `slow` never answer."""
 
     findings: dict[str, ProofFinding] = field(default_factory=dict)
     slow: str = ""
@@ -37,7 +37,7 @@ class Dns:
 
     async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
         self.looks += 1
-        if claim.app_id == self.slow:
+        if self.slow and claim.app_id.startswith(self.slow):
             await asyncio.Event().wait()
         finding = self.findings.get(claim.app_id, GONE)
         await self.answered.wait()
@@ -64,9 +64,9 @@ class World:
         }
         self.store.watchers = list(self.watchers.values())
 
-    async def claim(self, app_id: str = "shop") -> None:
+    async def claim(self, app_id: str = "shop", tenant: str | None = None) -> None:
         """An app asks for the domain."""
-        await self.store.write(register(app_id=app_id))
+        await self.store.write(register(app_id=app_id, tenant=tenant))
         state = ClaimState.PENDING
         await self.store.write(DomainClaim(DOMAIN, app_id, TOKEN, state, True, self.now, self.now))
 
@@ -319,3 +319,40 @@ async def test_a_claim_as_another_gateway_wrote_it_is_followed() -> None:
     assert due is not None
     assert 0 <= due - (world.now + DAY / 2) <= 2
     await world.stop()
+
+
+async def test_a_tenant_with_many_slow_apps_does_not_delay_another_tenant() -> None:
+    world = World("eu")
+    dns = world.dns["eu"]
+    dns.slow = "noisy"
+    dns.findings["blog"] = PROVEN
+    for number in range(2 * AT_ONCE):
+        await world.claim(f"noisy-{number}", tenant="noisy")
+    async with asyncio.timeout(PATIENCE):
+        while dns.looks < AT_ONCE // 2:
+            world.now += 10
+            await asyncio.sleep(0.01)
+        await world.claim("blog", tenant="quiet")
+        while not world.at("blog").served:
+            world.now += 10
+            await asyncio.sleep(0.01)
+    await world.stop()
+
+
+async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
+    """Requested checks bypass the queue, and share the rate of questions to each name server."""
+    world = World("eu")
+    dns = world.dns["eu"]
+    dns.slow = "noisy"
+    watcher = world.watchers["eu"]
+    noisy = [f"noisy-{number}" for number in range(20)]
+    for app_id in noisy:
+        await world.claim(app_id, tenant="noisy")
+    await world.claim("blog", tenant="quiet")
+    await watcher.stop()  # no scheduled checks
+    before = dns.looks
+    checks = [asyncio.create_task(watcher.check(domain_key(DOMAIN, one))) for one in noisy]
+    await asyncio.create_task(watcher.check(domain_key(DOMAIN, "blog")))
+    assert dns.looks - before == MAX_REQUESTED + 1
+    for check in checks:
+        check.cancel()
