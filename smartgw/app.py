@@ -509,7 +509,7 @@ class SmartGateway:
         if self._shared is not None:
             if missing := self._shared.missing():
                 return missing
-            if not self._data_plane.settled:
+            if not self._data_plane.loaded:
                 return ("state: the apps that it names are taken in",)
         return self.tunnels.waits()
 
@@ -678,7 +678,7 @@ class SmartGateway:
             # Before the apps that ask for them.
             self._data_plane.follow_keys(desired, difference.keys)
         if difference.apps or not difference.zones:
-            self._data_plane.register(desired, difference.apps)
+            self._data_plane.register(desired, difference.apps, difference.linked_apps)
         if difference.enrolments and self._trust is not None:
             self._trust.enrol(self.tunnels.follow(desired))
         self.dns.follow(desired, difference.zones)

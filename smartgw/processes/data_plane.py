@@ -7,6 +7,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,9 +24,10 @@ from smartgw.peers.whereabouts import GatewayResolver
 from smartgw.probes.core.answer import answer_probe
 from smartgw.probes.core.nonce import ProbedGateway
 from smartgw.problems.problem import PartFault
+from smartgw.processes.change_queue import SLICE_SECONDS, ChangeQueue, Update
 from smartgw.processes.drain import DrainStep
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.app_rules import platform_plugins, ruled
+from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.explain import Explanation, Question
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.clusters import ClusterView
@@ -71,13 +73,19 @@ POLL_SECONDS = 0.005
 """Between two looks whether a change has come into force."""
 Endpoints = frozenset[tuple[str, int]]
 
-_SLICE, _FIRST_SLICE = 0.001, 0.01
-"""Seconds of a large change of apps before requests have as long, and of the first."""
+_FIRST_SLICE = 0.01
+"""Seconds of work on the first state between two iterations of the event loop."""
 _MANY_HOSTS = 8
 """While so many hosts wait, the garbage collector is kept off the table."""
-_LONG_RULES = 8_192
-"""Bytes of rules that take more than some milliseconds to read. 256 KiB take a second."""
-Update = AppUpdate | DomainUpdate | PlatformUpdate
+
+
+@dataclass
+class _Generation:
+    """A state, and what has changed in it. See `LocalDataPlane.register`."""
+
+    desired: Desired
+    apps: set[str] = field(default_factory=set)
+    linked: list[Collection[str]] = field(default_factory=list)
 
 
 class LocalDataPlane:
@@ -152,12 +160,12 @@ class LocalDataPlane:
         self._vault = make_vault(settings)
         # A gateway apart cannot tell an unregistered app from a closed one of another tenant.
         self._announced = settings.apps == "announced" and not settings.state.sources
-        self._settled = not settings.state.bucket
-        self._desired = Desired()
+        self.changes = ChangeQueue(self, self._table, self._vault, loaded=not settings.state.bucket)
         self._trials: dict[str, TrialTable] = {}
-        self._due: dict[str, None] = {}
+        self._due: _Generation | None = None
+        self._staging: _Generation | None = None
         self._settling = memory.Settling()
-        self._registering: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._registering: asyncio.TimerHandle | None = None
         self._stepping: asyncio.TimerHandle | None = None
         self._rebuilding = memory.Rebuilding(time.monotonic())
         self._aside = BackgroundExecutor()
@@ -276,13 +284,20 @@ class LocalDataPlane:
         return self._router.snapshot
 
     @property
+    def loaded(self) -> bool:
+        """Whether the routing table has had a complete state. Later changes do not reset it."""
+        return self.changes.loaded
+
+    @property
     def settled(self) -> bool:
         """Whether all known registered apps are in the routing table."""
-        return self._settled and self._registering is None
+        return self.loaded and self._registering is None and self.changes.idle
 
     async def in_force(self) -> None:
-        """Wait until requests go by all that was registered so far."""
-        while not self.settled:  # noqa: ASYNC110
+        """Wait until requests go by all that was registered so far, but not for later changes."""
+        unsubmitted = (self._staging is not None) + (self._due is not None)
+        sequence = self.changes.next_sequence - 1 + unsubmitted
+        while not (self.loaded and self.changes.has_published(sequence)):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
     @property
@@ -310,67 +325,65 @@ class LocalDataPlane:
         """Set the apps that exist without an announcement."""
         self._apps, self._complete = apps, complete
         # What is being taken in is not unknown.
-        self._publish(self._table.declare(apps, complete and self._registering is None))
+        caught_up = self.snapshot.complete or (self._registering is None and self.changes.idle)
+        self._publish(self._table.declare(apps, complete and caught_up))
 
-    def register(self, desired: Desired, apps: Collection[str]) -> None:
+    def register(
+        self, desired: Desired, apps: Collection[str], linked: Sequence[Collection[str]] = ()
+    ) -> None:
         """Apply changed and removed registered apps.
 
-        Many are processed in steps, with requests between them, but take effect together. With a
-        shared state, no app is served before the first call, even if `apps` is empty.
+        Many are processed in steps, with requests between them. The apps of one tenant take effect
+        together, and so does each group in `linked`. With a shared state, no app is served before
+        the first call, even if `apps` is empty.
         """
-        self._desired = desired
-        self._due.update(dict.fromkeys(apps))
+        due = self._due = self._due or _Generation(desired)
+        due.desired = desired
+        due.apps.update(apps)
+        due.linked += linked
         if self._registering is None:
-            self._register_on()
+            self._stage_slice()
 
-    def _register_on(self) -> None:
+    def _stage_slice(self) -> None:
+        """Pass a part of the oldest generation to the queue. Later writes go into the next one."""
         self._registering = None
         self.write_out()
+        if self._staging is None:
+            self._staging = self._due
+            self._due = None
+        generation = self._staging
+        assert generation is not None
         # Before anything is in force nobody can be held up.
-        first = not self._settled
-        end = time.monotonic() + (_FIRST_SLICE if first else _SLICE)
-        while self._due and time.monotonic() < end:
-            app_id, _ = self._due.popitem()
-            update = self._desired.update(app_id)
-            if update is not None and _has_long_rules(update) and not first:
-                self._registering = asyncio.create_task(self._register_long(update), name="rules")
-                return
-            self.take_apps((), (app_id,)) if update is None else self.take_apps((update,), ())
-        if self._due:
+        first = not self.loaded
+        end = time.monotonic() + (_FIRST_SLICE if first else SLICE_SECONDS)
+        while generation.apps and time.monotonic() < end:
+            app_id = generation.apps.pop()
+            self.changes.stage({app_id: generation.desired.update(app_id)})
+        if not generation.apps:
+            self._staging = None
+            self.changes.submit(generation.linked)
+        if self._staging is not None or self._due is not None:
             loop = asyncio.get_running_loop()
-            self._registering = loop.call_later(0 if first else _SLICE, self._register_on)
-        else:
-            self.publish_apps()
+            self._registering = loop.call_later(0 if first else SLICE_SECONDS, self._stage_slice)
 
-    async def _register_long(self, update: Update) -> None:
-        self.take_apps(await self.with_rules((update,)), ())
-        self._register_on()
-
-    async def with_rules(self, updates: Sequence[Update]) -> Sequence[Update]:
-        """Read long rules in a thread, so that requests go on meanwhile."""
-        return [
-            await self._aside.run(ruled, update, self._vault)
-            if isinstance(update, AppUpdate) and _has_long_rules(update)
-            else update
-            for update in updates
-        ]
+    def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
+        """See `ChangeTarget`."""
+        self._publish(self._table.force_suspended(app_ids, forced=forced))
+        for app_id in app_ids:
+            self._watch_app(app_id)
 
     def take_apps(self, updates: Sequence[Update], gone: Sequence[str]) -> None:
-        """Process one step of a change. It takes effect with `publish_apps`."""
+        """Process updates whose rules are compiled. They take effect with `publish_apps`."""
+        self.write_out()
         known: list[AppUpdate | DomainUpdate] = []
         for update in updates:
             if isinstance(update, PlatformUpdate):
                 self._platform = platform_plugins(update, self._vault)
             else:
-                known.append(
-                    ruled(update, self._vault) if isinstance(update, AppUpdate) else update
-                )
+                known.append(update)
         self._table.register(known, gone)
-        for update in known:
-            if isinstance(update, AppUpdate):
-                self._watch_urls(update.app_id, update)
-        for app_id in gone:
-            self._watch_urls(app_id, None)
+        for app_id in (*(one.app_id for one in known if isinstance(one, AppUpdate)), *gone):
+            self._watch_app(app_id)
         self._settling.note(len(updates) + len(gone))
 
     async def follow_trials(self, trials: Sequence[Trial]) -> None:
@@ -408,21 +421,31 @@ class LocalDataPlane:
         """Say whether it is too long ago that anyone knew who may call (14.21)."""
         self._callers.stale = stale
 
+    def _watch_app(self, app_id: str) -> None:
+        """Update the URL checks of an app's current rules, and of its rules in rollouts."""
+        self._watch_urls(app_id, self._table.registration(app_id))
+        for rollout_id, trial in self._trials.items():
+            if app_id in trial.apps:
+                self._watch_urls(_trial_watcher(app_id, rollout_id), trial.apps[app_id])
+
     def _watch_urls(self, watcher: str, app: AppUpdate | None) -> None:
         """Check the URLs that an app's rules ask for, unless the app is not served (15.10)."""
-        checked: list[OtherUrls] = []
-        if app is not None and app.policy.rules is not None and app.policy.state is AppState.ACTIVE:
-            upstreams = app.policy.rules.upstreams.values()
-            checked = [one for one in upstreams if isinstance(one, OtherUrls) and one.check]
+        if app is None or app.policy.rules is None or not self._is_served(app):
+            if self._checks is not None:
+                self._checks.unwatch(watcher)
+            return
+        upstreams = app.policy.rules.upstreams.values()
+        checked = [one for one in upstreams if isinstance(one, OtherUrls) and one.check]
         if self._checks is None and checked:
             # Imported late, because few apps have URL checks.
             from smartgw.transport.upstream.url_checks import UrlChecks
 
             self._checks = UrlChecks(self.pools, self._url_pools())
-        if self._checks is not None and app is None:
-            self._checks.unwatch(watcher)
-        elif self._checks is not None and app is not None:
+        if self._checks is not None:
             self._checks.watch(watcher, app.tenant, app.policy.networks, checked)
+
+    def _is_served(self, app: AppUpdate) -> bool:
+        return app.policy.state is AppState.ACTIVE and not self._table.is_suspended(app.app_id)
 
     def _url_pools(self) -> "UrlPools":
         if self._urls is None:
@@ -450,8 +473,7 @@ class LocalDataPlane:
             self._tunnels.follow(places)
 
     def publish_apps(self) -> None:
-        """Apply all steps. The shared state is known from now on."""
-        self._settled = True
+        """Activate all updates from `take_apps`."""
         self._proxy.filters.platform = self._platform
         snapshot = self._table.publish()
         replaced, self._table.replaced = self._table.replaced, []
@@ -474,7 +496,7 @@ class LocalDataPlane:
     def _publish(self, snapshot: Snapshot) -> None:
         self._router.snapshot = snapshot
         if self._table.behind and self._stepping is None:
-            pause = _SLICE if self._listening.accepting else 0
+            pause = SLICE_SECONDS if self._listening.accepting else 0
             self._stepping = asyncio.get_running_loop().call_later(pause, self._step)
 
     def _step(self) -> None:
@@ -536,6 +558,7 @@ class LocalDataPlane:
 
     async def stop(self) -> None:
         """Abort everything that is still in progress."""
+        self.changes.stop()
         for work in (self._registering, self._stepping):
             if work is not None:
                 work.cancel()
@@ -564,10 +587,6 @@ class LocalDataPlane:
         limits, bounds = settings.limits, self._bounds
         bounds.head, bounds.fields = limits.head_bytes, limits.fields
         bounds.field_line, bounds.target = limits.field_line_bytes, limits.target_bytes
-
-
-def _has_long_rules(update: Update) -> bool:
-    return isinstance(update, AppUpdate) and len(update.rules or b"") > _LONG_RULES
 
 
 def _trial_watcher(app_id: str, rollout_id: str) -> str:

@@ -6,7 +6,7 @@ processes of one version, so they exchange pickled objects.
 
 import copyreg
 import pickle
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, TypeVar
 
@@ -125,15 +125,17 @@ def apps_messages(
     yield {"type": "complete", "complete": complete}
 
 
-def registered_messages(app_ids: Iterable[str], desired: Desired) -> Iterator[Message]:
+def registered_messages(
+    app_ids: Iterable[str], desired: Desired, linked: Sequence[Collection[str]] = ()
+) -> Iterator[Message]:
     """Return the messages that update these registered apps and domains.
 
-    The last one publishes them.
+    The last one publishes them. See `LocalDataPlane.register` for `linked`.
     """
     updates = ((app_id, desired.update(app_id)) for app_id in app_ids)
     changed = ((app_id, update, _app_bytes(update)) for app_id, update in updates)
     yield from _changes("registered", changed, _APPS_BYTES)
-    yield {"type": "publish"}
+    yield {"type": "publish", "linked": linked}
 
 
 def _app_bytes(update: AppUpdate | DomainUpdate | PlatformUpdate | None) -> int:

@@ -51,6 +51,8 @@ class Worker:
         self._questions = 0
         self._told_filling = False
         self._accepting: asyncio.Task[None] | None = None
+        self._deferred: dict[str, Message] = {}
+        self._deferring: asyncio.Task[None] | None = None
 
     async def run(self, end: socket.socket) -> None:
         """Carry traffic. `end` is the worker's end of the channel."""
@@ -72,7 +74,7 @@ class Worker:
                 if self._messages.empty():
                     self._channel.behind(False)
         finally:
-            for work in (self._timer, self._accepting):
+            for work in (self._timer, self._accepting, self._deferring):
                 if work is not None:
                     work.cancel()
             if self._data_plane is not None:
@@ -110,21 +112,20 @@ class Worker:
                 # Traffic has its turn before the next.
                 await asyncio.sleep(0)
             case "registered":
-                changed, gone = parted(message["changes"])
-                data_plane.take_apps(await data_plane.with_rules(changed), gone)
+                data_plane.changes.stage(message["changes"])
                 # Before the first are in force, there is no traffic that could be held up.
-                await asyncio.sleep(PAUSE_SECONDS if data_plane.settled else 0)
+                await asyncio.sleep(PAUSE_SECONDS if data_plane.loaded else 0)
             case "keys":
                 data_plane.take_keys(message["changes"])
                 await asyncio.sleep(0)
             case "trials":
-                await data_plane.follow_trials(message["trials"])
+                self._defer(data_plane, message)
             case "probes":
                 data_plane.answer_probes(message["gateway"])
             case "access":
                 data_plane.doubt_access(message["stale"])
             case "publish":
-                data_plane.publish_apps()
+                data_plane.changes.submit(message["linked"])
             case "apps":
                 for app, declared in message["changes"].items():
                     (self._apps.add if declared else self._apps.discard)(app)
@@ -132,14 +133,20 @@ class Worker:
                 data_plane.declare(frozenset(self._apps), message["complete"])
             case "certificates":
                 data_plane.certify(message["records"], message["changes"])
-            case "certified" | "confirm":
-                # All that came before is in force.
+            case "certified":
                 self._send(message)
+            case "confirm":
+                if self._deferring is None and data_plane.changes.idle:
+                    self._send(message)
+                else:
+                    self._defer(data_plane, message)
             case "clusters":
                 data_plane.follow_clusters(message["view"])
             case "accept":
+                await self._finish_deferred()
                 self._accepting = asyncio.create_task(self._accept(data_plane), name="accept")
             case "started":
+                await self._finish_deferred()
                 self._send({"type": "started"})
             case "order":
                 if self._accepting is not None:
@@ -152,6 +159,36 @@ class Worker:
                 self._send({"type": "explained", "number": message["number"], "answer": answer})
             case "stats":
                 self._report()
+
+    def _defer(self, data_plane: LocalDataPlane, message: Message) -> None:
+        """Handle a message that waits for rules to compile, without holding up later messages.
+
+        Those may be suspensions or revoked keys. A message replaces a waiting one of its type.
+        """
+        self._deferred[message["type"]] = message
+        if self._deferring is None:
+            self._deferring = asyncio.create_task(self._run_deferred(data_plane), name="deferred")
+
+    async def _run_deferred(self, data_plane: LocalDataPlane) -> None:
+        try:
+            while self._deferred:
+                messages, self._deferred = self._deferred, {}
+                if not data_plane.changes.idle:
+                    await data_plane.in_force()
+                if "trials" in messages:
+                    await data_plane.follow_trials(messages["trials"]["trials"])
+                if "confirm" in messages:
+                    self._send(messages["confirm"])
+        except Exception:  # it ends, so that another worker takes its place
+            _log.exception("the worker cannot apply a rollout")
+            self._messages.put_nowait(None)
+        finally:
+            self._deferring = None
+
+    async def _finish_deferred(self) -> None:
+        """Wait for the rollouts that a new worker needs before it serves."""
+        if self._deferring is not None:
+            await self._deferring
 
     async def _accept(self, data_plane: LocalDataPlane) -> None:
         """Accept clients when the table has filled. Other workers serve, and changes go on."""

@@ -103,11 +103,13 @@ class WorkerPool:
         for slot in self.slots:
             slot.changed("apps")
 
-    def register(self, desired: Desired, apps: Collection[str]) -> None:
+    def register(
+        self, desired: Desired, apps: Collection[str], linked: Sequence[Collection[str]] = ()
+    ) -> None:
         """Send changed and removed registered apps. See `LocalDataPlane.register`."""
         self._setup.desired = desired
         for slot in self.slots:
-            slot.changed("registered", apps)
+            slot.changed("registered", apps, linked)
 
     async def follow_trials(self, trials: Sequence[Trial]) -> None:
         """Send the rollouts that are under way."""
@@ -241,6 +243,14 @@ class WorkerPool:
             total.wrong += slot.traffic.wrong
             slot.traffic = TrafficCounts()
         return total
+
+    @property
+    def loaded(self) -> bool:
+        """Whether all workers have got a complete state. Later changes do not reset it."""
+        if not self._setup.settings.state.bucket:
+            return True
+        serving = [slot for slot in self.slots if slot.serving.is_set()]
+        return self._setup.desired is not None and all(slot.loaded for slot in serving)
 
     @property
     def settled(self) -> bool:

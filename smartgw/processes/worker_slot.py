@@ -10,7 +10,7 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -212,6 +212,8 @@ class WorkerSlot:
         self._channel: Channel | None = None
         self._silence = Silence()
         self._due: dict[UpdateKind, dict[str, None]] = {}
+        self._linked: list[Collection[str]] = []
+        self.loaded = False
         self.registered_told = True
         self.certificate_changes = self._certified = 0
         self.state_changes = self._confirmed = 0
@@ -267,10 +269,13 @@ class WorkerSlot:
 
     # ---- what it is told ----
 
-    def changed(self, kind: UpdateKind, names: Iterable[str] = ()) -> None:
+    def changed(
+        self, kind: UpdateKind, names: Iterable[str] = (), linked: Sequence[Collection[str]] = ()
+    ) -> None:
         """Queue an update, for some kinds of these names only. Repeated changes are sent once."""
         if self._channel is not None:
             self._due.setdefault(kind, {}).update(dict.fromkeys(names))
+            self._linked += linked
             self.registered_told = self.registered_told and kind != "registered"
             self.certificate_changes += kind == "certificates"
             self.state_changes += kind == "confirm"
@@ -417,6 +422,8 @@ class WorkerSlot:
         if setup.trials:
             self._due["trials"] = {}
         self._told = frozenset()
+        self._linked = []
+        self.loaded = False
         await self._tell(channel)
         channel.send({"type": "accept" if self._setup.accepting else "started"})
         self._told_all = True
@@ -431,6 +438,7 @@ class WorkerSlot:
         setup = self._setup
         while self._due:
             due, self._due = self._due, {}
+            linked, self._linked = self._linked, []
             # A later state may have other parts of a change than the names that are due (16.2).
             change, asked, desired = self.certificate_changes, self.state_changes, setup.desired
             if "certificates" in due and setup.records is not None:
@@ -445,7 +453,8 @@ class WorkerSlot:
                 # Before the apps that ask for them.
                 await _send_all(channel, keys_messages(due["keys"], desired))
             if "registered" in due and desired is not None:
-                await _send_all(channel, registered_messages(due["registered"], desired))
+                await _send_all(channel, registered_messages(due["registered"], desired, linked))
+                self.loaded = True
                 self.registered_told = "registered" not in self._due
             if "probes" in due and setup.probed is not None:
                 channel.send({"type": "probes", "gateway": setup.probed})

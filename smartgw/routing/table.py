@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.problems.sharded import ShardedDict
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
+from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.reserved import Reserved, default_label
 from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
 from smartgw.tenants.records import Secret
@@ -165,6 +165,7 @@ class RoutingTable:
         self._complete = False
         self._declared: frozenset[str] = frozenset()
         self._registered: dict[str, AppUpdate] = {}
+        self._forced_suspended: set[str] = set()
         self._domains: dict[bytes, str] = {}
         self._label_holders: dict[bytes, str] = {}
         self._apps_of_tenant: dict[str, set[str]] = {}
@@ -256,6 +257,24 @@ class RoutingTable:
         edits = draft.labels, draft.hostnames, draft.apps, draft.tenants, draft.internal
         self.replaced = [part for edit in edits for part in edit.replaced]
         return self._done(draft)
+
+    def registration(self, app_id: str) -> AppUpdate | None:
+        """Return the latest update of an app that was passed to `register`, or None."""
+        return self._registered.get(app_id)
+
+    def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> Snapshot:
+        """Suspend apps regardless of their registration, or stop doing so. It applies at once."""
+        if forced:
+            self._forced_suspended.update(app_ids)
+        else:
+            self._forced_suspended.difference_update(app_ids)
+        return self._next(app_ids)
+
+    def is_suspended(self, app_id: str) -> bool:
+        """Return whether an app is suspended by its registration or by `force_suspended`."""
+        app = self._registered.get(app_id)
+        registered = app is not None and app.policy.state is AppState.SUSPENDED
+        return registered or app_id in self._forced_suspended
 
     def variant(self, updates: Collection[AppUpdate], gone: Collection[str]) -> Snapshot:
         """Return the present Snapshot as it would be with a change. The table stays as it is."""
@@ -489,6 +508,8 @@ class RoutingTable:
         if registered is not None:
             policy, tenant = registered.policy, registered.tenant
             name = registered.label or next(iter(registered.hostnames), b"")
+        if app_id in self._forced_suspended:
+            policy = replace(policy, state=AppState.SUSPENDED)
         vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant)
         internal = policy.terms is not None and policy.terms.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)

@@ -132,6 +132,18 @@ class StateDifference:
         """Whether a secret was written or deleted."""
         return any(key.startswith(SECRETS) for keys in self.written.values() for key in keys)
 
+    @property
+    def linked_apps(self) -> list[frozenset[str]]:
+        """The groups of `apps` that were written atomically, and must take effect together."""
+        if not self.written or 0 in self.written:
+            return [self.apps] if len(self.apps) > 1 else []
+        groups = (
+            frozenset(filter(None, (app_of_key(key) or ruled_app(key) for key in keys)))
+            for keys in self.written.values()
+            if len(keys) > 1
+        )
+        return [group for group in groups if len(group) > 1]
+
     def __or__(self, other: "StateDifference") -> "StateDifference":
         """Return what differs in either, without `written`."""
         names = (one.name for one in fields(self) if one.compare)

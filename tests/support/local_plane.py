@@ -79,7 +79,7 @@ class LocalPlane:
     def write(self, *changes: list[Record]) -> None:
         """Pass some atomic changes to the data plane as one burst."""
         difference = self.store(*changes)
-        self.plane.register(self.desired, difference.apps)
+        self.plane.register(self.desired, difference.apps, difference.linked_apps)
 
     async def apply(self, *changes: list[Record]) -> None:
         """Write changes, and wait until they are active."""

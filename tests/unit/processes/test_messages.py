@@ -152,7 +152,7 @@ def test_registered_apps_come_in_parts_and_are_one_change() -> None:
         passed(message)
         for message in registered_messages([*(app.app_id for app in apps), "gone"], desired)
     ]
-    assert last == {"type": "publish"}
+    assert last == {"type": "publish", "linked": ()}
     assert len(parts) > 3
     assert all(len(encode(part)) < 2 * PART_BYTES for part in parts)
     told = [app for part in parts for app in parted(part["changes"])[0]]

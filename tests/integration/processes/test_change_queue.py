@@ -1,0 +1,190 @@
+"""16.2: the order in which a data plane applies the changes of several tenants."""
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from smartgw.processes import change_queue
+from smartgw.processes.channel import Channel
+from smartgw.processes.messages import Message, registered_messages
+from smartgw.processes.worker import Worker
+from smartgw.proxy.app_rules import ruled
+from smartgw.routing.table import AppUpdate
+from smartgw.state.records import Record, register
+from smartgw.state.rule_records import PLATFORM, RulesHead
+from smartgw.state.vault import Vault
+from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding, until
+from tests.support.servers import PATIENCE
+
+
+class Compiler:
+    """Counts compilations by app. Each one that runs in a thread waits for a permit."""
+
+    def __init__(self) -> None:
+        self.started: Counter[str] = Counter()
+        self.permits = threading.Semaphore(0)
+
+    def __call__(self, update: AppUpdate, vault: Vault | None) -> AppUpdate:
+        self.started[update.app_id] += 1
+        if threading.current_thread() is not threading.main_thread():
+            assert self.permits.acquire(timeout=PATIENCE)
+        return ruled(update, vault)
+
+    def unblock(self) -> None:
+        self.permits.release(1_000)
+
+
+@pytest.fixture
+async def compiler(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compiler]:
+    made = Compiler()
+    monkeypatch.setattr(change_queue, "ruled", made)
+    yield made
+    made.unblock()
+
+
+@pytest.fixture
+async def gateway(compiler: Compiler, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalPlane]:
+    async with local_plane(monkeypatch) as made:
+        await made.apply(short("noisy", "noisy", "old"), short("quiet", "quiet", "old"))
+        compiler.started.clear()
+        yield made
+
+
+def short(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
+    return app_with_rules(app_id, tenant, responding(text), **app)
+
+
+def long(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
+    """Return an app whose rules are long enough to be compiled in a thread."""
+    padding = {"headers": {"request": {"add": {"a": "x" * 5_000, "b": "x" * 5_000}}}}
+    rules = {"plugins": [padding, *responding(text)["plugins"]]}
+    return app_with_rules(app_id, tenant, rules, **app)
+
+
+async def answers(gateway: LocalPlane, app_id: str, text: str) -> None:
+    """Wait until an app's response contains a text."""
+    async with asyncio.timeout(PATIENCE):
+        while text not in (await gateway.get(app_id)).body:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_a_tenants_backlog_does_not_hold_up_another_tenant(gateway: LocalPlane) -> None:
+    gateway.write(long("noisy", "noisy", "new"), short("quiet", "quiet", "same burst"))
+    await answers(gateway, "quiet", "same burst")
+    gateway.write(long("noisy", "noisy", "newer"))
+    gateway.write(short("quiet", "quiet", "later"))
+    await answers(gateway, "quiet", "later")
+    assert await gateway.get("noisy") == (200, "old")
+    assert gateway.plane.loaded
+
+
+async def test_tenants_take_turns_with_long_rules(gateway: LocalPlane, compiler: Compiler) -> None:
+    gateway.write(*(long(f"noisy-{n}", "noisy", "new") for n in range(10)))
+    await until(lambda: compiler.started)
+    gateway.write(long("quiet", "quiet", "new"))
+    await asyncio.sleep(0.05)
+    compiler.permits.release(3)
+    await answers(gateway, "quiet", "new")
+
+
+async def test_a_generation_is_published_although_writes_keep_coming(
+    gateway: LocalPlane, compiler: Compiler
+) -> None:
+    gateway.write(long("noisy", "noisy", "first"))
+    first = asyncio.create_task(gateway.plane.in_force())
+    await until(lambda: compiler.started)
+    for number in range(20):
+        gateway.write(long("noisy", "noisy", f"write {number}"))
+    await until(lambda: gateway.plane._registering is None)
+    assert not first.done()
+    compiler.permits.release()
+    await until(first.done)
+    assert await gateway.get("noisy") == (200, "first")
+    compiler.unblock()
+    await gateway.apply()
+    assert await gateway.get("noisy") == (200, "write 19")
+    assert compiler.started == {"noisy": 2}
+
+
+async def test_unchanged_rules_are_not_compiled_again(
+    gateway: LocalPlane, compiler: Compiler
+) -> None:
+    compiler.permits.release()
+    await gateway.apply(long("noisy", "noisy", "new"))
+    for limit in (100, 101):
+        await gateway.apply([register(app_id="noisy", tenant="noisy", limit=limit)])
+        vhost = gateway.plane.snapshot.app("noisy")
+        assert vhost is not None
+        assert vhost.policy.limit == limit
+    assert await gateway.get("noisy") == (200, "new")
+    assert compiler.started == {"noisy": 1}
+
+
+async def test_a_suspension_overtakes_the_apps_own_backlog(
+    gateway: LocalPlane, compiler: Compiler
+) -> None:
+    gateway.write(long("noisy", "noisy", "first"))
+    first = asyncio.create_task(gateway.plane.in_force())
+    await until(lambda: compiler.started)
+    gateway.write(long("noisy", "noisy", "second", state="suspended"))
+    await answers(gateway, "noisy", "app_suspended")
+    # The earlier change, in which the app is active, does not undo it.
+    compiler.permits.release()
+    await until(first.done)
+    assert (await gateway.get("noisy")).status == 503
+    compiler.unblock()
+    await gateway.apply([register(app_id="noisy", tenant="noisy")])
+    assert await gateway.get("noisy") == (200, "second")
+
+
+@pytest.mark.parametrize("cause", ["one change", "a name", "the platform's plugins"])
+async def test_changes_that_depend_on_each_other_wait(
+    gateway: LocalPlane, compiler: Compiler, cause: str
+) -> None:
+    if cause == "one change":
+        gateway.write(long("noisy", "noisy", "new") + short("quiet", "quiet", "new"))
+    elif cause == "a name":
+        gateway.write(long("noisy", "noisy", "new", label="wanted"))
+        await until(lambda: compiler.started)
+        gateway.write(long("noisy", "noisy", "new"))
+        gateway.write(short("quiet", "quiet", "new", label="wanted"))
+    else:
+        gateway.write(long("noisy", "noisy", "new"))
+        gateway.write([RulesHead(PLATFORM, b"{}")])
+        gateway.write(short("quiet", "quiet", "new"))
+    await asyncio.sleep(0.1)
+    assert await gateway.get("quiet") == (200, "old")
+    compiler.unblock()
+    await gateway.apply()
+    assert await gateway.get("wanted" if cause == "a name" else "quiet") == (200, "new")
+    assert await gateway.get("noisy") == (200, "new")
+
+
+async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
+    gateway: LocalPlane, compiler: Compiler
+) -> None:
+    sent: list[Message] = []
+    worker = Worker(())
+    worker._data_plane = gateway.plane
+    worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
+
+    async def send(change: list[Record]) -> None:
+        difference = gateway.store(change)
+        for message in registered_messages(difference.apps, gateway.desired):
+            await worker._obey(message)
+
+    await send(long("noisy", "noisy", "new"))
+    await worker._obey({"type": "confirm", "change": 1})
+    await send(short("quiet", "quiet", "new"))
+    await send([register(app_id="noisy", tenant="noisy", state="suspended")])
+    await answers(gateway, "quiet", "new")
+    await answers(gateway, "noisy", "app_suspended")
+    assert not sent
+    compiler.unblock()
+    await until(lambda: sent)
+    assert sent == [{"type": "confirm", "change": 1}]
