@@ -45,6 +45,7 @@ from smartgw.api.operations import (
 from smartgw.api.page import LIVE, LiveStreams, OverviewApi, answer
 from smartgw.api.resolve import Resolve
 from smartgw.api.rules import RulesApi
+from smartgw.api.tenant_admission import TenantAdmission
 from smartgw.api.tenants.bundles import BundlesApi
 from smartgw.api.tenants.entitlements import TenantsApi
 from smartgw.api.tenants.gateways import RegistrationsApi
@@ -86,6 +87,7 @@ class Api:
         self._credentials = credentials
         self._audit = audit
         self._rates = ServiceRates(lambda: gateway.rates)
+        self._admission = TenantAdmission(lambda: gateway.durable)
         self._metering = Metering(lambda: gateway.meter, lambda: gateway.rates, self._rates)
         self._problems = ProblemsApi(gateway)
         observed = Observed(gateway, audit, self._families)
@@ -121,7 +123,7 @@ class Api:
             *control.bounds,
             *KeysApi(lambda: gateway.durable, audit).bounds,
             *rules.bounds,
-            *TenantsApi(lambda: gateway.durable, audit).bounds,
+            *TenantsApi(lambda: gateway.durable, audit, self._admission).bounds,
             *SecretsApi(gateway, audit).bounds,
             *RegistrationsApi(gateway, audit).bounds,
             *bundles.bounds,
@@ -183,7 +185,11 @@ class Api:
 
     def _guard(self, *, internal: bool) -> AccessGuard:
         return AccessGuard(
-            self._credentials, self._rates, lambda: self._gateway.durable, internal=internal
+            self._credentials,
+            self._rates,
+            lambda: self._gateway.durable,
+            internal=internal,
+            admission=self._admission,
         )
 
     def _families(self) -> Iterable[Family]:

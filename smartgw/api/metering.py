@@ -26,7 +26,7 @@ _MOST_SERVICES = 10_000
 
 
 class ServiceRates:
-    """The rate limit of each service.
+    """The rate limit of each service of the platform, and of each tenant across its tokens.
 
     `rates` returns the present settings, except for the window.
     """
@@ -35,6 +35,7 @@ class ServiceRates:
         self._rates = rates
         self._span = Span.of(rates().window)
         self._table = Table(self._span, _MOST_SERVICES)
+        self._tenants = Table(self._span, _MOST_SERVICES)
 
     def charge(self, caller: Caller, units: int = 1) -> tuple[RateLimitFields, ApiError | None]:
         """Charge a service for one request, or for each question in it.
@@ -43,7 +44,10 @@ class ServiceRates:
         """
         now = time.monotonic_ns() // 1000
         limit = self._rates().services
-        window = self._table.find((caller.issuer, caller.subject), now)
+        if (tenants := caller.rights.tenants) is None:
+            window = self._table.find((caller.issuer, caller.subject), now)
+        else:
+            window = self._tenants.find(("tenants", " ".join(sorted(tenants))), now)
         wait = window.charge(now, units, limit, self._span)
         left = max(0, limit - window.used)
         reset = math.ceil(window.reset(now, limit, self._span) / SECOND)

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import json
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, TypeVar
@@ -25,6 +25,7 @@ from smartgw.api.callers.operator_proof import NONCE_FIELD
 from smartgw.api.callers.page_sign_in import READER
 from smartgw.api.metering import ServiceRates
 from smartgw.api.rights import allow, need, unknown
+from smartgw.api.tenant_admission import TenantAdmission
 from smartgw.callers.rights import Right
 from smartgw.callers.tokens import Caller, Role
 from smartgw.state.durable import DurableState, StateUnavailable
@@ -159,6 +160,11 @@ class Call:
     body: Any
     right: Right = Right.READ
 
+    @property
+    def tenants(self) -> frozenset[str] | None:
+        """The tenants of the caller's token, or None if it is the platform's."""
+        return self.service.rights.tenants
+
     def sees(self, tenant: str | None) -> bool:
         """Return whether the caller sees the things of a tenant, or with None the platform's."""
         return self.service.rights.sees(tenant)
@@ -194,13 +200,19 @@ class Reply:
 
 Do = Callable[[Call], Awaitable[Reply | web.StreamResponse]]
 Bound = tuple[Operation, Do]
+OnBytes = Callable[[int, int], None]
+"""Gets the size of a chunk of a request body and the total so far. May raise ApiError."""
+
+
+def _unmetered(chunk: int, total: int) -> None:
+    """Accept a chunk that counts toward no quota."""
 
 
 class AccessGuard:
     """Authorises the requests of one listener.
 
     `internal`: the tokens of the operator and of the operators' page are valid too. `durable`
-    returns the store, which knows the tenants of apps.
+    returns the store, which knows the tenants of apps. Listeners share one `admission`.
     """
 
     def __init__(
@@ -210,7 +222,9 @@ class AccessGuard:
         durable: Callable[[], DurableState | None] = lambda: None,
         *,
         internal: bool,
+        admission: TenantAdmission | None = None,
     ) -> None:
+        self._admission = admission or TenantAdmission(durable)
         self._durable = durable
         self._credentials = credentials
         self._rates = rates
@@ -276,6 +290,36 @@ class AccessGuard:
             if durable is None or not rights.sees(durable.desired.tenant_of(app_id)):
                 raise unknown("app", app_id)
             need(rights, operation.needs)
+
+    @contextlib.asynccontextmanager
+    async def within_quotas(
+        self, request: web.Request, operation: Operation, caller: Caller | None
+    ) -> AsyncIterator[OnBytes]:
+        """Count a tenant's request toward its quotas. Raises ApiError.
+
+        Yields:
+            The function to call for each chunk of the request body.
+        """
+        if caller is None or (tenants := caller.rights.tenants) is None:
+            yield _unmetered
+            return
+        admission = self._admission
+
+        def on_bytes(chunk: int, total: int) -> None:
+            admission.check_size(tenants, total)
+            admission.charge_bytes(tenants, chunk)
+
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(admission.request(tenants, internal=self._internal))
+            if operation.writes:
+                admission.charge_write(tenants)
+                size = request.content_length
+                admission.check_size(tenants, size or 0)
+                large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
+                # A rollback has a small body, but may be a large change.
+                if large or (operation.dry_runs and not operation.takes):
+                    await stack.enter_async_context(admission.large_write(tenants))
+            yield on_bytes if operation.writes else _unmetered
 
     def notice(self, request: web.Request) -> None:
         """Charge a service to its own window at an operation that is open to all.
@@ -344,15 +388,21 @@ def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
 def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
         caller = await guard.admit(request, operation.access, metered=operation.metered)
+        async with guard.within_quotas(request, operation, caller) as on_bytes:
+            return await serve(request, caller, on_bytes)
+
+    async def serve(
+        request: web.Request, caller: Caller | None, on_bytes: OnBytes
+    ) -> web.StreamResponse:
         if caller is not None:
             await guard.authorise(request, operation, caller)
         url = request.rel_url
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
         body: object = None
         if operation.takes:
-            body = await _bytes(operation.takes, operation.most, request)
+            body = await _bytes(operation.takes, operation.most, request, on_bytes)
         elif operation.body is not None:
-            body = await _body(operation.body, request)
+            body = await _body(operation.body, request, on_bytes)
         return response_of(await do(Call(request, caller, path, query, body, operation.needs)))
 
     return handle
@@ -450,13 +500,13 @@ def _no_parameter(name: str) -> ApiError:
     return ApiError(400, "bad_parameter", f"{shown} is no parameter here", parameter=name[:60])
 
 
-async def _body(model: type[BaseModel], request: web.Request) -> BaseModel:
+async def _body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes) -> BaseModel:
     if request.content_type != "application/json" or request.charset not in (None, "utf-8"):
         # A form of any web page can send all that a browser does not ask us about first.
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    data = await _read(request, MAX_BODY)
+    data = await _read(request, MAX_BODY, on_bytes)
     try:
         parse_object(data)
         return validated(model, data)
@@ -475,15 +525,17 @@ def validated(model: type[M], data: bytes) -> M:
         raise BadBody(*((json_pointer(one["loc"]), _sentence(one)) for one in found)) from None
 
 
-async def _bytes(media_types: Sequence[str], most: int, request: web.Request) -> bytes:
+async def _bytes(
+    media_types: Sequence[str], most: int, request: web.Request, on_bytes: OnBytes
+) -> bytes:
     if request.content_type not in media_types:
         raise ApiError(415, "bad_content_type", f"send Content-Type: {' or '.join(media_types)}")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    return await _read(request, most)
+    return await _read(request, most, on_bytes)
 
 
-async def _read(request: web.Request, most: int) -> bytes:
+async def _read(request: web.Request, most: int, on_bytes: OnBytes) -> bytes:
     """Return the whole body. Raises ApiError if it is too large or incomplete."""
     data = bytearray()
     seconds = BODY_SECONDS + most // _SLOWEST
@@ -493,6 +545,7 @@ async def _read(request: web.Request, most: int) -> bytes:
                 data += some
                 if len(data) > most:
                     raise ApiError(413, "body_too_large", f"send at most {most} bytes")
+                on_bytes(len(some), len(data))
     except (ConnectionError, TimeoutError, web.RequestPayloadError):
         message = f"the body did not come whole within {seconds:g} s"
         raise ApiError(400, "bad_body", message, pointer="") from None

@@ -123,23 +123,6 @@ class Records:
         }
         return Reply(body, 200, None, self._age(durable))
 
-    async def check_room(self, call: Call, key: str, most: int) -> None:
-        """Raise ApiError if a tenant's service adds a record, and has `most` of this kind.
-
-        The kind must be in `Desired.listed`.
-        """
-        desired, prefix = self._known().desired, f"{self._kind}."
-        if call.sees(None) or key in desired.records:
-            return
-
-        def is_own(key: str) -> bool:
-            record = desired.record(key) if key.startswith(prefix) else None
-            return record is not None and sees(call, desired, record)
-
-        if (await first_rows(desired.listed, str, 1, is_own))[1] >= most:
-            message = f"a tenant can make {most} {self._kind}; the platform can add more"
-            raise ApiError(403, "not_entitled", message)
-
     async def put(
         self, call: Call, record: Record, subject: dict[str, str], place: Place = str
     ) -> Reply:

@@ -25,7 +25,7 @@ from smartgw.domains.public_suffixes import is_public_suffix, registered
 from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.domain_records import MAX_SEEN, DomainClaim, DomainProber, Look, domain_key
-from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable
+from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable, authorship
 from smartgw.state.records import app_key
 from smartgw.state.tenants.ownership import suspended_holder
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -466,10 +466,15 @@ class DomainWatcher:
 
     async def release(self, app_id: str) -> None:
         """End all claims of an app that is about to be deleted. Raises StateUnavailable."""
+        # A claim without an app counts toward no quota, so a tenant must not leave any behind.
+        by = authorship()
+        purge = by is not None and not by.rights.sees(None)
         for key in tuple(self._of_app.get(app_id, ())):
-            await self._end(key, app_deleted=True)
+            await self._end(key, app_deleted=True, purge=purge)
 
-    async def _end(self, key: str, *, app_deleted: bool = False) -> float | None:
+    async def _end(
+        self, key: str, *, app_deleted: bool = False, purge: bool = False
+    ) -> float | None:
         """Release the claim of a deleted app, and delete a claim that ended long ago."""
         for _ in range(ATTEMPTS):
             desired, now = self._durable.desired, self._wall()
@@ -479,7 +484,7 @@ class DomainWatcher:
             claim = stored.record
             orphan = app_deleted or _is_gone(claim.app_id, desired)
             try:
-                if claim.life.forgotten(now):
+                if purge or claim.life.forgotten(now):
                     await self._durable.delete(key, stored.revision)
                     return None
                 if orphan and (claim.token or claim.state not in life.OVER):

@@ -24,9 +24,10 @@ from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
 from smartgw.state.durable import ChangeRefused, NameTaken
 from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
 from smartgw.state.rule_records import PLATFORM, ruled_app, rules_key
+from smartgw.state.tenants.entitlements import QuotaExceeded, tenant_in
+from smartgw.tenants.quotas import Quota
 from smartgw.tenants.records import Secret
 
-MAX_OF_TENANT: Final = 3
 _KEPT_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
 
@@ -92,14 +93,16 @@ def check_deletions(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
             raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
 
 
-def coming_apps(desired: Desired, change: StateChange, tenant: str) -> int:
-    """Return how many apps rollouts will add to a tenant, beside those of a change."""
-    return sum(
-        isinstance(app, App) and app.belongs_to == tenant
-        for _, pinned in _pinning(desired)
-        for key, app in pinned.change.items()
-        if key not in desired.records and key not in change
-    )
+def pending_changes(desired: Desired, tenant: str) -> Iterator[StateChange]:
+    """Yield the changes of the rollouts in progress that may concern a tenant."""
+    for rollout, pinned in _pinning(desired):
+        if rollout.tenants is None or tenant in rollout.tenants:
+            yield pinned.change
+
+
+def count_rollouts(desired: Desired, tenant: str) -> int:
+    """Return the number of a tenant's rollouts in progress."""
+    return sum(tenant in (rollout.tenants or ()) for rollout, _ in _pinning(desired))
 
 
 def next_id(desired: Desired) -> str:
@@ -133,9 +136,14 @@ def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateCha
 
 def check_room(desired: Desired, tenants: Collection[str]) -> None:
     """Raise ChangeRefused if these tenants have their part of the rollouts, which all share."""
-    own = [not {*tenants}.isdisjoint(one.tenants or ()) for one, _ in _pinning(desired)]
-    if sum(own) >= MAX_OF_TENANT or len(own) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
-        message = f"too many rollouts are under way, {sum(own)} of them yours; wait for an end"
+    for name in tenants:
+        tenant = tenant_in(desired, name)
+        usage = count_rollouts(desired, name)
+        if usage >= tenant.limit(Quota.ROLLOUTS):
+            exceeded = QuotaExceeded(tenant, Quota.ROLLOUTS, usage=usage, needed=usage + 1)
+            raise ChangeRefused("too_many_rollouts", str(exceeded), exceeded.more)
+    if len([*_pinning(desired)]) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
+        message = "Too many rollouts of all tenants are in progress. Retry when one has ended."
         raise ChangeRefused("too_many_rollouts", message)
 
 

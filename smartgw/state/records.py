@@ -88,6 +88,7 @@ from smartgw.tenants.records import (
     read_gateway,
     read_secret,
     read_tenant,
+    tenant_members,
 )
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.zone_storage import MOST_PLACES
@@ -451,7 +452,9 @@ def encode(record: Record) -> bytes:
             members = key_members(record)
         case RolloutPiece():
             members = piece_members(record)
-        case Tenant() | Secret() | GatewayApart():
+        case Tenant():
+            members = tenant_members(record)
+        case Secret() | GatewayApart():
             members = asdict(record)
     return json.dumps({"v": version, **members}, ensure_ascii=False, separators=(",", ":")).encode()
 

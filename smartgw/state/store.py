@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Container, Iterator
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from smartgw.callers.keys import ApiKey
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.routing.reserved import Reserved
 from smartgw.state import jetstream
@@ -40,6 +41,7 @@ from smartgw.state.durable import (
 from smartgw.state.follow import BucketFollower, Lost
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
+from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
@@ -121,6 +123,7 @@ class Store:
         self._claiming = asyncio.Lock()
         self._sending = asyncio.Semaphore(_MOST_SENT)
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._tenants = TenantQueue()
         self._write_fault = ""
         self._counters = dict.fromkeys(("writes", "conflicts", "unavailable"), 0)
 
@@ -260,12 +263,13 @@ class Store:
         way = _Way()
         # Many at once would each have to try again after every write of another.
         turn = self._turns.setdefault(key, asyncio.Lock())
+        by = authorship()
         try:
             async with asyncio.timeout(LONGEST):
                 if self._restored_at is not None:
                     # The NATS servers may have restarted, too, and elect leaders for some seconds.
                     await self._read.wait()
-                async with turn:
+                async with self._tenants.turn(None if by is None else by.rights.tenants), turn:
                     await self._give_way()
                     stored = await change(way)
         except (Conflict, NameTaken):
@@ -286,7 +290,7 @@ class Store:
             while True:
                 try:
                     found = self._found(key, expect)
-                    alone = self._claims(record, found) or _by_tenant(key)
+                    alone = self._claims(record, found) or _by_tenant(key, record)
                     self._check(self._view.current() or self.desired, {key: record})
                 except (Conflict, NameTaken, ChangeRefused):
                     if fresh:
@@ -338,7 +342,7 @@ class Store:
                 return None
             self._check(self._view.current() or self.desired, {key: None})
             history = _history(key, found)
-            if _by_tenant(key):
+            if _by_tenant(key, None):
                 seen = self._follower.seen
                 headers = jetstream.put_headers(jetstream.DELETION, history, of_bucket=seen)
             elif kind_of(key) in _WITH_HISTORY:
@@ -398,7 +402,7 @@ class Store:
         if len(change) > MAX_CHANGE:
             message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
             raise ChangeRefused("too_many_records", message)
-        alone = any(map(_by_tenant, change))
+        alone = any(_by_tenant(key, record) for key, record in change.items())
         claimed: dict[str, str] = {}
         for key, record in change.items():
             found = self._found(key, None)
@@ -580,14 +584,17 @@ class Store:
                 raise NameTaken(name, None, base=base)
 
 
-def _by_tenant(key: str) -> bool:
-    """Return whether a tenant's token writes an app or rules. That needs the bucket unchanged.
+def _by_tenant(key: str, record: Record | None) -> bool:
+    """Return whether a tenant's token makes a write that needs the bucket unchanged.
 
-    Else two writes at once could pass a bound, or leave rules for the next app with that id.
+    Otherwise two concurrent writes could exceed a quota together, or leave rules for the next app
+    with that id.
     """
     by = authorship()
-    bounded = by is not None and not by.rights.sees(None)
-    return bounded and kind_of(key) in (RecordKind.APPS, RecordKind.RULES)
+    if by is None or by.rights.sees(None) or kind_of(key) in _PARTS:
+        return False
+    frees = record is None or (isinstance(record, ApiKey) and record.revoked is not None)
+    return not frees or kind_of(key) in (RecordKind.APPS, RecordKind.RULES)
 
 
 def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:

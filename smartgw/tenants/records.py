@@ -4,11 +4,12 @@ import hmac
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from ipaddress import ip_network
 from typing import Any, Final
 
+from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.tenants.secret_names import check_secret_name
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import check_members
@@ -22,18 +23,21 @@ MAX_NETWORKS: Final = 64
 BOUNDS: Final = range(1_000_001)
 ROTATION_SECONDS: Final = 86_400
 DIGEST_PATTERN: Final = "[0-9a-f]{64}"
+_SEAL_BYTES: Final = 12 + 24 + 16
+"""What sealing adds to a secret before base64: the key id, the nonce and the tag."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """What a tenant may have. None is no bound, and so is a missing record.
+    """What a tenant may have. A tenant without a record has the defaults.
 
     Attributes:
-        apps: the number of its apps.
+        apps: the number of its apps, or None for the default quota.
         routes: the number of routes of each app.
         plugins: the sorted names of the plugins that its rules may use.
         hostnames: the number of hostnames that each app has without a proof.
         networks: the networks that its URLs may reach in addition to public addresses.
+        quotas: the limits that replace the defaults of other quotas, sorted by name.
     """
 
     tenant: str
@@ -42,10 +46,20 @@ class Tenant:
     plugins: tuple[str, ...] | None = None
     hostnames: int | None = None
     networks: tuple[str, ...] = ()
+    quotas: tuple[tuple[Quota, int], ...] = ()
 
     @property
     def key(self) -> str:
         return tenant_key(self.tenant)
+
+    def override(self, quota: Quota) -> int | None:
+        """Return the limit that the operator has set for a quota, or None."""
+        return self.apps if quota is Quota.APPS else dict(self.quotas).get(quota)
+
+    def limit(self, quota: Quota) -> int:
+        """Return the limit of a quota."""
+        override = self.override(quota)
+        return QUOTAS[quota].default if override is None else override
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +73,11 @@ class Secret:
     @property
     def key(self) -> str:
         return secret_key(self.tenant, self.name)
+
+    @property
+    def size(self) -> int:
+        """The length of the value in bytes, which is known without decrypting it."""
+        return max(0, len(self.sealed) * 3 // 4 - _SEAL_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +136,7 @@ def gateway_key(gateway: str) -> str:
 
 def read_tenant(members: Mapping[str, Any]) -> Tenant:
     """Parse the stored members of a tenant. Raises ValueError."""
-    members = {"networks": [], **members}
+    members = {"networks": [], "quotas": {}, **members}
     _check_members(members, Tenant)
     apps, routes, hostnames = (
         None if members[name] is None else _number(members, name, BOUNDS)
@@ -131,6 +150,7 @@ def read_tenant(members: Mapping[str, Any]) -> Tenant:
         plugins=plugins,
         hostnames=hostnames,
         networks=read_networks(members["networks"]),
+        quotas=read_quotas(members["quotas"]),
     )
 
 
@@ -147,6 +167,33 @@ def check_network(text: object) -> str:
         with suppress(ValueError):
             return str(ip_network(text))
     raise ValueError("must be a network without host bits, such as 10.20.0.0/16")
+
+
+def read_quotas(limits: object) -> tuple[tuple[Quota, int], ...]:
+    """Parse the `quotas` of a tenant. Raises ValueError."""
+    if not isinstance(limits, dict):
+        raise ValueError("quotas: must be an object")
+    for name in limits:
+        check_quota_name(name)
+    allowed = range(MAX_QUOTA + 1)
+    return tuple((Quota(name), _number(limits, name, allowed)) for name in sorted(limits))
+
+
+def check_quota_name(name: str) -> None:
+    """Raise ValueError unless `quotas` can have this name. Apps have a field of their own."""
+    names = [quota for quota in Quota if quota is not Quota.APPS]
+    if name not in names:
+        raise ValueError(f"a quota must be one of {', '.join(names)}")
+
+
+def tenant_members(tenant: Tenant) -> dict[str, Any]:
+    """Return the stored fields of a tenant. Empty ones that older gateways lack are omitted."""
+    members = asdict(tenant)
+    if not tenant.networks:
+        del members["networks"]
+    if quotas := members.pop("quotas"):
+        members["quotas"] = dict(quotas)
+    return members
 
 
 def read_secret(members: Mapping[str, Any]) -> Secret:

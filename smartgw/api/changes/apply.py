@@ -16,6 +16,7 @@ from smartgw.api.changes.document import (
     pointer_to,
     read_document,
 )
+from smartgw.api.changes.names import authorize_names
 from smartgw.api.changes.rights import authorise, sees_past
 from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
@@ -32,9 +33,9 @@ from smartgw.api.operations import (
 )
 from smartgw.api.records import name_taken, newer_version, no_state, not_stored
 from smartgw.api.rules import advice_for, read_body
+from smartgw.api.tenant_admission import TenantExecutor
 from smartgw.callers.terms import OPEN
 from smartgw.changes.history import Content, PastRecord, past_change
-from smartgw.executor import BackgroundExecutor
 from smartgw.problems.events import named
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import (
@@ -92,13 +93,14 @@ class ApplyApi:
 
     def __init__(self, gateway: GatewayView, audit: Audit, deletions: Deletions) -> None:
         self._gateway, self._audit, self._deletions = gateway, audit, deletions
-        self._aside = BackgroundExecutor()
+        self._aside = TenantExecutor()
         self._rollouts = RolloutsApi(gateway, audit)
         self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
 
     async def _apply(self, call: Call) -> Reply:
-        _, body = await self._aside.run(read_body, call, _change_write)
-        document = await self._aside.run(read_document, body)
+        _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
+        await authorize_names(call, body, self._durable())
+        document = await self._aside.run(call.tenants, read_document, body)
         stored = await self._commit(call, document, body)
         return await self._answer(call, "change.apply", document, *stored, body.dry_run)
 
@@ -174,13 +176,13 @@ class ApplyApi:
         dry_run: bool,
     ) -> Reply:
         """Write a change to the audit log, and return what it has done."""
-        changed = await self._aside.run(_changed, document, committed, dry_run)
+        changed = await self._aside.run(call.tenants, _changed, document, committed, dry_run)
         note_standing(committed.before, document.wanted.keys() - committed.change.keys())
         if changed and not dry_run:
             action = action if rollout is None else "rollout.create"
             await self._audit.note_all(call.service, call.request_id, action, changed)
             changed = [{"record": one["record"], "action": one["action"]} for one in changed]
-        advice = [*_opened(committed), *await self._aside.run(self._advice, document)]
+        advice = [*_opened(committed), *await self._aside.run(call.tenants, self._advice, document)]
         return Reply(
             {
                 "generation": committed.generation,

@@ -153,7 +153,12 @@ class RolloutsApi:
 
         def pin(desired: Desired) -> StateChange:
             nonlocal made
-            made, (facts, rest) = None, self._split(desired, plan(desired))
+            made = None
+            change = desired.differing(plan(desired))
+            # Again in the write that pins it, or concurrent rollouts could exceed a quota together.
+            for check in durable.checks:
+                check(desired, change)
+            facts, rest = self._split(desired, change)
             if not rest:
                 return facts
             check_order(desired, facts, rest)

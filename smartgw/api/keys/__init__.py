@@ -254,8 +254,10 @@ class KeysApi:
         key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
         text = _new_text(key_id)
         key = _written(ApiKey(key_id, digest_of(text), ()), call)
-        reply = await self._keys.put(call, key, {"key_id": key_id})
+        # First, because keys that were revoked long ago count toward the quota until they are gone.
+        call.need()
         await self._forget()
+        reply = await self._keys.put(call, key, {"key_id": key_id})
         return _with_text(reply, text)
 
     async def _put(self, call: Call) -> Reply:

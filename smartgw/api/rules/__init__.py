@@ -25,7 +25,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.forms.base import MAX_PAGE, Model
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import Records, not_stored, unavailable, updated_at
-from smartgw.executor import BackgroundExecutor
+from smartgw.api.tenant_admission import TenantExecutor
 from smartgw.plugins.python import PythonPlugin
 from smartgw.proxy import app_rules
 from smartgw.rules.document import OtherApp, Rules, RulesFault, RulesRefused
@@ -214,7 +214,7 @@ class RulesApi:
         self._durable = durable
         self._plugins = plugins
         self._records = Records(durable, audit, RecordKind.RULES, "rules", _summary)
-        self._aside = BackgroundExecutor()
+        self._aside = TenantExecutor()
         self.bounds: tuple[Bound, ...] = (
             (READ_RULES, self._read),
             (READ_ROUTES, self._routes),
@@ -238,7 +238,7 @@ class RulesApi:
         document = None if durable is None else durable.desired.rules(app_id)
         asked: RoutesPart = call.query
         try:
-            shown = await self._aside.run(_in_short, app_id, document or b"{}")
+            shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
         except ValueError as error:
             # Another version wrote them.
             raise unavailable(f"the rules cannot be read: {error}") from None
@@ -246,20 +246,22 @@ class RulesApi:
 
     async def _put_rules(self, call: Call) -> Reply:
         app_id = _app_id(call)
-        value, rules = await self._aside.run(read_body, call, app_rules.read)
+        value, rules = await self._aside.run(call.tenants, read_body, call, app_rules.read)
         durable = self._durable()
         if durable is not None and durable.age is not None:
             _check_apps(durable.desired, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
     async def _put_plugins(self, call: Call) -> Reply:
-        value, plugins = await self._aside.run(read_body, call, app_rules.read_platform)
+        value, plugins = await self._aside.run(
+            call.tenants, read_body, call, app_rules.read_platform
+        )
         return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
 
     async def _put(self, call: Call, app_id: str, value: object, rules: Rules) -> Reply:
         """Store the document of some rules, and return the advice on them."""
         reply = await self._store(call, app_id, value)
-        advice = await self._aside.run(advice_for, app_id, rules, self._plugins())
+        advice = await self._aside.run(call.tenants, advice_for, app_id, rules, self._plugins())
         return replace(reply, body={**reply.body, "advice": advice})
 
     async def _store(self, call: Call, app_id: str, value: object) -> Reply:

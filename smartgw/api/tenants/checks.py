@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from smartgw.api.tenants.self_service import SelfService
 from smartgw.changes.refusals import HasFile
-from smartgw.rollouts.writes import coming_apps
+from smartgw.rollouts.writes import pending_changes
 from smartgw.state.durable import ChangeCheck
 from smartgw.state.tenants.entitlements import Entitlements
 from smartgw.state.tenants.ownership import note_tenants
@@ -23,4 +23,4 @@ def tenant_checks(
         for enrolment in () if trust is None else trust.current:
             yield from enrolment.exact_apps
 
-    return SelfService(hosted, has_file).check, Entitlements(coming_apps).check, note_tenants
+    return SelfService(hosted, has_file).check, Entitlements(pending_changes).check, note_tenants

@@ -11,16 +11,23 @@ from smartgw.api.audit import Audit
 from smartgw.api.forms.base import Model, Page, StoredObject, StoredPage, judged
 from smartgw.api.models import Error
 from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.api.records import DurableSource, Records, etag_of, updated_at
+from smartgw.api.records import DurableSource, Records, etag_of, no_state, unavailable, updated_at
+from smartgw.api.tenant_admission import TenantAdmission
 from smartgw.plugins.catalogue import PLUGINS
+from smartgw.rollouts.writes import count_rollouts, pending_changes
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.records import RecordKind
+from smartgw.state.tenants.entitlements import tenant_in
+from smartgw.state.tenants.usage import Ledger
+from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.tenants.records import (
     BOUNDS,
     MAX_NETWORKS,
     Tenant,
     check_network,
+    check_quota_name,
     read_networks,
+    read_quotas,
     tenant_key,
 )
 from smartgw_hosts.protocol.ids import check_id
@@ -41,9 +48,11 @@ _Bound = Annotated[int, Field(ge=0, le=BOUNDS[-1])]
 
 
 class TenantWrite(Model):
-    """What a tenant may have. null is no bound."""
+    """What a tenant may have."""
 
-    apps: _Bound | None = Field(default=None, examples=[10], description="Its apps.")
+    apps: _Bound | None = Field(
+        default=None, examples=[10], description="Its apps. With null, the default quota applies."
+    )
     routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
     hostnames: _Bound | None = Field(
         default=None,
@@ -61,6 +70,30 @@ class TenantWrite(Model):
         examples=[["10.20.0.0/16"]],
         description="Networks that the URLs in its rules may reach besides public addresses.",
     )
+    quotas: dict[
+        Annotated[str, judged(check_quota_name)], Annotated[int, Field(ge=0, le=MAX_QUOTA)]
+    ] = Field(
+        default={},
+        examples=[{"checked_urls": 500}],
+        description="Limits that replace the default quotas, by name.",
+    )
+
+
+class QuotaUsage(Model):
+    """A quota of a tenant, and how much of it is used."""
+
+    name: str = Field(examples=["checked_urls"])
+    counts: str = Field(examples=["upstream URLs with a health check"])
+    limit: int = Field(examples=[100])
+    usage: int = Field(examples=[4])
+    is_default: bool = Field(examples=[True], description="The operator has not set this limit.")
+
+
+class TenantQuotas(Model):
+    """All quotas of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+    quotas: list[QuotaUsage]
 
 
 class TenantResource(TenantWrite, StoredObject):
@@ -80,7 +113,7 @@ LIST_TENANTS = Operation(
     "GET",
     "/api/v3/tenants",
     "Tenants that have a record",
-    "Any other tenant has no bounds.",
+    "Any other tenant has the default quotas.",
     "tenants",
     Access.SERVICE,
     (ResponseSpec(200, "A page of tenants.", TenantList), AWAY),
@@ -99,11 +132,22 @@ READ_TENANT = Operation(
     versioned=True,
     about=About.TENANTS,
 )
+READ_QUOTAS = Operation(
+    "read_quotas",
+    "GET",
+    f"{_PATH}/quotas",
+    "The quotas of a tenant and their usage",
+    "Also for a tenant without a record. The usage of API request quotas is this gateway's.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "The quotas.", TenantQuotas), AWAY),
+    about=About.TENANTS,
+)
 PUT_TENANT = Operation(
     "put_tenant",
     "PUT",
     _PATH,
-    "Bound the apps, routes and plugins of a tenant",
+    "Set the quotas and entitlements of a tenant",
     "A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.",
     "tenants",
     Access.SERVICE,
@@ -132,11 +176,15 @@ DELETE_TENANT = Operation(
 class TenantsApi:
     """The operations are in `bounds`. `durable` returns the store, or None without one."""
 
-    def __init__(self, durable: DurableSource, audit: Audit) -> None:
+    def __init__(self, durable: DurableSource, audit: Audit, admission: TenantAdmission) -> None:
+        self._durable = durable
+        self._admission = admission
+        self._ledger = Ledger()
         self._records = Records(durable, audit, RecordKind.TENANTS, "tenant", _json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_TENANTS, partial(self._records.page, members="tenants")),
             (READ_TENANT, self._read),
+            (READ_QUOTAS, self._quotas),
             (PUT_TENANT, self._put),
             (DELETE_TENANT, self._delete),
         )
@@ -144,6 +192,30 @@ class TenantsApi:
     async def _read(self, call: Call) -> Reply:
         name = _name(call)
         return self._records.read(call, tenant_key(name), name)
+
+    async def _quotas(self, call: Call) -> Reply:
+        name = _name(call)
+        call.allow(name)
+        if (durable := self._durable()) is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable("The shared state has not been loaded yet. Retry later.")
+        desired = durable.desired
+        tenant = tenant_in(desired, name)
+        usage = self._ledger.usage(desired, name, pending_changes(desired, name))
+        usage.update(self._admission.usage(name))
+        usage[Quota.ROLLOUTS] = count_rollouts(desired, name)
+        quotas = [
+            QuotaUsage(
+                name=quota,
+                counts=spec.counts,
+                limit=tenant.limit(quota),
+                usage=usage[quota],
+                is_default=tenant.override(quota) is None,
+            )
+            for quota, spec in QUOTAS.items()
+        ]
+        return Reply(TenantQuotas(tenant=name, quotas=quotas))
 
     async def _put(self, call: Call) -> Reply:
         wanted: TenantWrite = call.body
@@ -155,6 +227,7 @@ class TenantsApi:
             plugins=plugins,
             hostnames=wanted.hostnames,
             networks=read_networks(wanted.networks),
+            quotas=read_quotas(wanted.quotas),
         )
         return await self._records.put(call, tenant, {"tenant": tenant.tenant})
 
@@ -168,4 +241,11 @@ def _name(call: Call) -> str:
 
 
 def _json(_: Desired, stored: Stored) -> dict[str, Any]:
-    return {**asdict(stored.record), "etag": etag_of(stored), "updated_at": updated_at(stored)}
+    tenant = stored.record
+    assert isinstance(tenant, Tenant)
+    return {
+        **asdict(tenant),
+        "quotas": dict(tenant.quotas),
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }

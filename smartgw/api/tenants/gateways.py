@@ -34,7 +34,6 @@ from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
 
 PATH: Final = "/api/v3/gateways/{gateway}"
-_MOST_OF_A_TENANT: Final = 10
 """Each costs its source a look at the whole state, and all gateways a report."""
 
 
@@ -167,7 +166,6 @@ class RegistrationsApi:
             call.allow(tenant)
         access = self._access()
         check_free(self._gateway, name)
-        await self._records.check_room(call, gateway_key(name), _MOST_OF_A_TENANT)
 
         def registered(before: Record | None) -> Record:
             if not isinstance(before, GatewayApart):

@@ -24,7 +24,6 @@ from smartgw.tenants.records import Secret, secret_key
 from smartgw.tenants.secret_names import check_secret_name
 
 _PATH: Final = "/api/v3/secrets/{secret}"
-_MOST_OF_A_TENANT: Final = 1_000
 
 
 def _check_value(value: str) -> None:
@@ -137,7 +136,6 @@ class SecretsApi:
     async def _put(self, call: Call) -> Reply:
         (tenant, name), vault = _named(call), self._vault()
         key, value = secret_key(tenant, name), call.body.value.encode()
-        await self._records.check_room(call, key, _MOST_OF_A_TENANT)
 
         def sealed(before: Record | None) -> Record:
             if isinstance(before, Secret) and sealed_by(before.sealed) == vault.key_id:

@@ -4,14 +4,16 @@ Lower bounds take nothing away. They apply to what is written next.
 """
 
 import json
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.durable import ChangeRefused
+from smartgw.state.durable import ChangeRefused, authorship
 from smartgw.state.records import App, subject_of
 from smartgw.state.rule_records import RulesHead, rules_key
+from smartgw.state.tenants.usage import Ledger, tenants_touched
+from smartgw.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.tenants.records import Secret, Tenant, tenant_key
 
 _SHOWN = 5
@@ -27,21 +29,32 @@ class NotEntitled(ChangeRefused):
         super().__init__("not_entitled", message, {"tenant": tenant.tenant})
 
 
-class Entitlements:
-    """`check` is a `durable.ChangeCheck`. `coming` counts a tenant's new apps in rollouts."""
+class QuotaExceeded(ChangeRefused):
+    """A change would raise a tenant's usage of a quota to `needed`, which is above the limit."""
 
-    def __init__(self, coming: Callable[[Desired, StateChange, str], int]) -> None:
-        self._coming = coming
-        self._counted = Desired()
-        self._apps: Counter[str] = Counter()
+    status = 403
+
+    def __init__(self, tenant: Tenant, quota: Quota, *, usage: int, needed: int) -> None:
+        limit = tenant.limit(quota)
+        super().__init__(
+            "not_entitled",
+            exceeded_message(tenant.tenant, quota, limit=limit, usage=usage, needed=needed),
+            {"tenant": tenant.tenant, "quota": quota, "limit": limit, "usage": usage},
+        )
+
+
+class Entitlements:
+    """`check` is a `durable.ChangeCheck`. `pending` yields the changes of a tenant's rollouts."""
+
+    def __init__(self, pending: Callable[[Desired, str], Iterable[StateChange]]) -> None:
+        self._pending = pending
+        self._ledger = Ledger()
 
     def check(self, desired: Desired, change: StateChange) -> None:
         """Raise ChangeRefused unless each tenant may have what a change gives it."""
-        added: Counter[str] = Counter()
         ruled: set[str] = set()
         for key, record in change.items():
             before = desired.record(key)
-            _count(added, before, record)
             if isinstance(record, App) and record.hostnames:
                 tenant = desired.record(tenant_key(record.belongs_to))
                 if isinstance(tenant, Tenant) and tenant.hostnames is not None:
@@ -51,28 +64,25 @@ class Entitlements:
                 ruled.add(record.app_id)
             elif record is None and isinstance(before, Secret | Tenant):
                 self._check_unused(desired.after(change)[0], before)
-        for name, count in (+added).items():
-            tenant = desired.record(tenant_key(name))
-            if isinstance(tenant, Tenant) and tenant.apps is not None:
-                has = self._apps_of(desired, name) + self._coming(desired, change, name)
-                if has + count > tenant.apps:
-                    raise NotEntitled(tenant, f"may have {tenant.apps} apps, and has {has}")
+        for name in sorted(tenants_touched(desired, change)):
+            self._check_quotas(desired, change, tenant_in(desired, name))
         after = desired.after(change)[0] if ruled else desired
         for app_id in sorted(ruled):
             _check_rules(after, app_id)
 
-    def _apps_of(self, desired: Desired, tenant: str) -> int:
-        """Count the apps of a tenant, at the cost of what has changed since the last time."""
-        for key in desired.records.differing(self._counted.records):
-            _count(self._apps, self._counted.record(key), desired.record(key))
-        self._counted = desired
-        return self._apps[tenant]
+    def _check_quotas(self, desired: Desired, change: StateChange, tenant: Tenant) -> None:
+        if not (enforced := _enforced(tenant)):
+            return
+        pending = self._pending(desired, tenant.tenant)
+        for quota, before, after in self._ledger.growth(desired, tenant.tenant, change, pending):
+            if quota in enforced and after > tenant.limit(quota):
+                raise QuotaExceeded(tenant, quota, usage=before, needed=after)
 
     def _check_unused(self, desired: Desired, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):
             users = sorted(map(subject_of, map(rules_key, desired.using({record.key}))))
         else:
-            count = self._apps_of(desired, record.tenant)
+            count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
             users = [f"{count} apps, which it bounds"] if count else []
         if users:
             more = f" and {len(users) - _SHOWN} more" if len(users) > _SHOWN else ""
@@ -80,10 +90,23 @@ class Entitlements:
             raise ChangeRefused("in_use", message)
 
 
-def _count(apps: Counter[str], before: object, after: object) -> None:
-    for record, sign in ((before, -1), (after, 1)):
-        if isinstance(record, App):
-            apps[record.belongs_to] += sign
+def tenant_in(desired: Desired, name: str) -> Tenant:
+    """Return the record of a tenant, or the defaults if it has none."""
+    found = desired.record(tenant_key(name))
+    return found if isinstance(found, Tenant) else Tenant(name)
+
+
+def _enforced(tenant: Tenant) -> set[Quota]:
+    """Return the quotas of a tenant that apply to the current writer."""
+    by = authorship()
+    if by is not None and not by.rights.sees(None):
+        return set(Quota)
+    return {
+        quota
+        for quota, spec in QUOTAS.items()
+        if tenant.override(quota) is not None
+        or (spec.protects_traffic and tenant.tenant != DEFAULT_TENANT)
+    }
 
 
 def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> None:

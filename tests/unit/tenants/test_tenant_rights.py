@@ -212,12 +212,12 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
 @pytest.mark.parametrize("name", ENTITLEMENTS)
 def test_entitlements(name: str) -> None:
     before, change, expected = ENTITLEMENTS[name]
-    entitlements = Entitlements(coming=lambda *_: 0)
+    entitlements = Entitlements(pending=lambda *_: ())
     assert outcome(lambda: entitlements.check(state(before), change)) == expected
 
 
 def test_the_cached_app_count_follows_the_state() -> None:
-    entitlements = Entitlements(coming=lambda *_: 0)
+    entitlements = Entitlements(pending=lambda *_: ())
     desired = state(tenant(apps=2) | app())
     assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
     desired = desired.after(app("second"))[0]
@@ -227,7 +227,7 @@ def test_the_cached_app_count_follows_the_state() -> None:
 
 
 def test_apps_in_staged_rollouts_count_toward_the_limit() -> None:
-    entitlements = Entitlements(coming=lambda *_: 1)
+    entitlements = Entitlements(pending=lambda *_: [app("staged")])
     assert outcome(lambda: entitlements.check(state(tenant(apps=1)), app())) == "not_entitled"
 
 

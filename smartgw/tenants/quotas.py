@@ -1,0 +1,113 @@
+"""The quotas of tenants and their defaults (contract 16.16)."""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+MAX_QUOTA: Final = 1 << 40
+
+
+class Quota(StrEnum):
+    """A resource of which each tenant may use only so much."""
+
+    APPS = "apps"
+    API_KEYS = "api_keys"
+    DOMAINS = "domains"
+    SECRETS = "secrets"
+    REMOTE_GATEWAYS = "remote_gateways"
+    ROLLOUTS = "rollouts"
+    STORED_BYTES = "stored_bytes"
+    RULES_BYTES = "rules_bytes"
+    APP_SECRET_BYTES = "app_secret_bytes"
+    CHECKED_URLS = "checked_urls"
+    LIMIT_ENTRIES = "limit_entries"
+    LIMIT_WINDOWS = "limit_windows"
+    WRITE_BYTES = "write_bytes"
+    WRITES_PER_MINUTE = "writes_per_minute"
+    WRITE_BYTES_PER_MINUTE = "write_bytes_per_minute"
+    CONCURRENT_REQUESTS = "concurrent_requests"
+
+
+class QuotaSpec(NamedTuple):
+    """The definition of a quota.
+
+    Attributes:
+        default: the limit of a tenant whose record does not set one.
+        counts: what the quota counts, as a plural noun phrase.
+        fix: what a tenant can do when it has reached the limit.
+        protects_traffic: the resource is spent while serving traffic, so the default also applies
+            when the operator writes on the tenant's behalf.
+    """
+
+    default: int
+    counts: str
+    fix: str
+    protects_traffic: bool = False
+
+
+QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
+    Quota.APPS: QuotaSpec(1_000, "apps", "Delete an app"),
+    Quota.API_KEYS: QuotaSpec(
+        1_000,
+        "API keys, including those revoked in the last 30 days",
+        "Rotate an existing key instead of creating one",
+    ),
+    Quota.DOMAINS: QuotaSpec(
+        1_000,
+        "domain claims, including those released in the last 30 days",
+        "Delete an unused app together with its domains",
+    ),
+    Quota.SECRETS: QuotaSpec(1_000, "secrets", "Delete a secret"),
+    Quota.REMOTE_GATEWAYS: QuotaSpec(10, "remote gateways", "Remove a remote gateway"),
+    Quota.ROLLOUTS: QuotaSpec(3, "rollouts in progress", "Complete or abort a rollout"),
+    Quota.STORED_BYTES: QuotaSpec(16 << 20, "bytes of stored records", "Delete or shorten records"),
+    Quota.RULES_BYTES: QuotaSpec(
+        4 << 20,
+        "bytes of rules after secrets are expanded",
+        "Shorten rules or secrets",
+        protects_traffic=True,
+    ),
+    Quota.APP_SECRET_BYTES: QuotaSpec(
+        128 << 10,
+        "bytes that secrets expand to in the rules of one app",
+        "Use shorter secrets or fewer references to them",
+        protects_traffic=True,
+    ),
+    Quota.CHECKED_URLS: QuotaSpec(
+        100,
+        "upstream URLs with a health check",
+        "Remove `check` from an upstream",
+        protects_traffic=True,
+    ),
+    Quota.LIMIT_ENTRIES: QuotaSpec(
+        1_000,
+        "distinct entries of the `limit` plugin",
+        "Use the same entry for several routes",
+        protects_traffic=True,
+    ),
+    Quota.LIMIT_WINDOWS: QuotaSpec(
+        8,
+        "distinct window lengths of the `limit` plugin",
+        "Reuse a window length",
+        protects_traffic=True,
+    ),
+    Quota.WRITE_BYTES: QuotaSpec(1 << 20, "bytes in one API write", "Split the change"),
+    Quota.WRITES_PER_MINUTE: QuotaSpec(600, "API writes per minute", "Retry later"),
+    Quota.WRITE_BYTES_PER_MINUTE: QuotaSpec(
+        16 << 20, "bytes of API writes per minute", "Retry later"
+    ),
+    Quota.CONCURRENT_REQUESTS: QuotaSpec(
+        32, "API requests in progress", "Send fewer requests at once"
+    ),
+}
+
+
+def exceeded_message(tenant: str, quota: Quota, *, limit: int, usage: int, needed: int) -> str:
+    """Return the error message for a request that would raise a tenant's usage to `needed`."""
+    spec = QUOTAS[quota]
+    option = "--apps N" if quota is Quota.APPS else f"--quota {quota}=N"
+    return (
+        f'Tenant "{tenant}" would exceed its quota {quota} ({spec.counts}): the limit is '
+        f"{limit:,}, the usage is {usage:,}, and this request needs {needed:,} in total. "
+        f"{spec.fix}, or ask the operator to run: smartgw tenants set {tenant} {option}"
+    )

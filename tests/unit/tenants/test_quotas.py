@@ -1,0 +1,259 @@
+"""The accounts and quotas of tenants, on in-memory state (contract 16.16)."""
+
+import asyncio
+import json
+import random
+from contextlib import ExitStack
+from contextvars import copy_context
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from smartgw import descriptors
+from smartgw.api.answers import ApiError
+from smartgw.api.tenant_admission import TenantAdmission
+from smartgw.callers.keys import ApiKey
+from smartgw.callers.rights import UNBOUNDED, ServiceRights
+from smartgw.domains.life import ClaimState
+from smartgw.state.desired import Desired
+from smartgw.state.domain_records import DomainClaim
+from smartgw.state.durable import AUTHORSHIP, Authorship
+from smartgw.state.records import Record, decode, encode, key_of, register
+from smartgw.state.rule_records import RulesHead
+from smartgw.state.tenant_queue import TenantQueue
+from smartgw.state.tenants import usage
+from smartgw.state.tenants.entitlements import Entitlements, QuotaExceeded
+from smartgw.state.tenants.usage import Ledger
+from smartgw.state.vault import Vault
+from smartgw.tenants.quotas import Quota
+from smartgw.tenants.records import GatewayApart, Secret, Tenant
+from smartgw_hosts.protocol.identity import Identity
+
+ACME = ServiceRights(frozenset({"acme"}))
+VAULT = Vault([Identity.from_seed(bytes(32))])
+
+
+def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Record:
+    return register(app_id=app_id, tenant=tenant, **fields)
+
+
+def rules(app_id: str = "shop", **document: Any) -> Record:
+    return RulesHead(app_id, json.dumps(document, separators=(",", ":")).encode())
+
+
+def checked(count: int, app_id: str = "shop") -> Record:
+    urls = [f"https://example.com/{n}" for n in range(count)]
+    return rules(app_id, upstreams={"u": {"urls": urls, "check": "/"}})
+
+
+def referencing(count: int, app_id: str = "shop") -> Record:
+    headers = {f"h{n}": "secret:s" for n in range(count)}
+    return rules(app_id, plugins=[{"headers": {"request": {"add": headers}}}])
+
+
+def limited(*entries: tuple[int, int], app_id: str = "shop") -> Record:
+    plugins = [{"limit": {"requests": count, "window": seconds}} for count, seconds in entries]
+    return rules(app_id, routes=[{"name": "all", "plugins": plugins}])
+
+
+def secret(size: int, tenant: str = "acme", name: str = "s") -> Secret:
+    return Secret(tenant, name, VAULT.seal(name, b"x" * size))
+
+
+def key(number: int, **fields: Any) -> ApiKey:
+    return ApiKey(f"{number:012}", "0" * 64, ("*",), tenant="acme", **fields)
+
+
+def domain(name: str, app_id: str = "shop") -> Record:
+    return DomainClaim(name, app_id, "t", ClaimState.PENDING, mapped=False, since=0.0, asked=0.0)
+
+
+def tenant(**limits: int) -> Tenant:
+    return Tenant("acme", quotas=tuple((Quota(name), n) for name, n in sorted(limits.items())))
+
+
+def keyed(records: list[Record]) -> dict[str, Record]:
+    return {key_of(record): record for record in records}
+
+
+def exceeded(
+    before: list[Record],
+    change: list[Record],
+    rights: ServiceRights = ACME,
+    pending: list[Record] | None = None,
+) -> str | None:
+    """Return the quota that a change exceeds."""
+    desired = Desired().after(keyed(before))[0]
+    entitlements = Entitlements(pending=lambda *_: [keyed(pending or [])])
+    context = copy_context()
+    context.run(AUTHORSHIP.set, Authorship("ann", "request", "c1/gateway", rights=rights))
+    try:
+        context.run(entitlements.check, desired, keyed(change))
+    except QuotaExceeded as error:
+        return str(error.more["quota"])
+    return None
+
+
+KEYS: list[Record] = [key(n, revoked=1.0) for n in range(1_000)]
+CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
+    "apps": ([app(f"a{n}") for n in range(1_000)], [app()], "apps"),
+    "revoked keys count": (KEYS, [key(1_000)], "api_keys"),
+    "raised quota": ([*KEYS, tenant(api_keys=1_001)], [key(1_000)], None),
+    "domains": ([app(), tenant(domains=1), domain("a.example")], [domain("b.example")], "domains"),
+    "domains move with their app": (
+        [app(tenant="other"), tenant(domains=0), domain("a.example")],
+        [app()],
+        "domains",
+    ),
+    "secrets": ([tenant(secrets=1), secret(1)], [secret(1, name="t")], "secrets"),
+    "remote gateways": (
+        [tenant(remote_gateways=0)],
+        [GatewayApart("edge", ("acme",), "0" * 64)],
+        "remote_gateways",
+    ),
+    "stored bytes": ([tenant(stored_bytes=500)], [secret(500)], "stored_bytes"),
+    "revoking is free": ([tenant(stored_bytes=0), key(1)], [key(1, revoked=1e9)], None),
+    "suspending is free": ([tenant(stored_bytes=0), app()], [app(state="suspended")], None),
+    "checked URLs at the limit": ([app()], [checked(100)], None),
+    "checked URLs of all apps": (
+        [app(), app("b"), checked(60, "b")],
+        [checked(41)],
+        "checked_urls",
+    ),
+    "another tenant's usage": ([app(), app("b", "other"), checked(100, "b")], [checked(100)], None),
+    "shrinking above the limit": ([app(), checked(300)], [checked(200)], None),
+    "secret named often": ([app(), secret(8_000)], [referencing(17)], "app_secret_bytes"),
+    "secret grows later": (
+        [app(), secret(1), referencing(17)],
+        [secret(8_000)],
+        "app_secret_bytes",
+    ),
+    "app moves to a larger secret": (
+        [app(tenant="other"), secret(1, "other"), secret(8_000), referencing(17)],
+        [app()],
+        "app_secret_bytes",
+    ),
+    "secrets in many apps": (
+        [secret(1), *(one for n in range(40) for one in (app(f"a{n}"), referencing(16, f"a{n}")))],
+        [secret(8_000)],
+        "rules_bytes",
+    ),
+    "limit entries": ([app()], [limited(*((n, 60) for n in range(1_001)))], "limit_entries"),
+    "equal limit entries count once": ([app()], [limited(*[(1, 60)] * 1_001)], None),
+    "window lengths": (
+        [app(), app("b"), limited(*((1, n) for n in range(1, 9)), app_id="b")],
+        [limited((1, 9))],
+        "limit_windows",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_quotas(name: str) -> None:
+    before, change, expected = CASES[name]
+    assert exceeded(before, change) == expected
+
+
+def test_which_quotas_apply_to_the_operator() -> None:
+    assert exceeded([app(tenant=None)], [checked(500)], UNBOUNDED) is None
+    assert exceeded(KEYS, [key(1_000)], UNBOUNDED) is None
+    assert exceeded([tenant(api_keys=0)], [key(1)], UNBOUNDED) == "api_keys"
+    assert exceeded([app(tenant=None), checked(500)], [app()], UNBOUNDED) == "checked_urls"
+    confined = ServiceRights(frozenset({"default"}))
+    assert exceeded([app(tenant=None)], [checked(500)], confined) == "checked_urls"
+
+
+def test_rollouts_reserve_what_they_add_and_free_nothing() -> None:
+    apps = [app(), app("b")]
+    assert exceeded(apps, [checked(60)], pending=[checked(60, "b")]) == "checked_urls"
+    assert exceeded(apps, [checked(60)], pending=[checked(60)]) is None
+    full = [*apps, checked(100, "b")]
+    assert exceeded(full, [checked(1)], pending=[checked(0, "b")]) == "checked_urls"
+    grown = exceeded([app(), secret(1)], [secret(8_000)], pending=[referencing(17)])
+    assert grown == "app_secret_bytes"
+
+
+def test_the_incremental_account_equals_a_fresh_one() -> None:
+    rng = random.Random(1)
+    ledger = Ledger()
+    desired = Desired()
+    tenants = ("acme", "other", "default")
+    for _ in range(300):
+        app_id = rng.choice("abc")
+        size = rng.randrange(1, 9)
+        record = rng.choice(
+            [
+                app(app_id, rng.choice(tenants)),
+                checked(size, app_id),
+                referencing(size, app_id),
+                limited((1, size), app_id=app_id),
+                secret(size, rng.choice(tenants)),
+                replace(key(size), tenant=rng.choice(tenants)),
+                domain(f"{size}.example", app_id),
+            ]
+        )
+        desired = desired.after({key_of(record): record if rng.random() < 0.8 else None})[0]
+        name = rng.choice(tenants)
+        assert ledger.usage(desired, name) == Ledger().usage(desired, name)
+
+
+def test_a_write_measures_only_what_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    ledger = Ledger()
+    desired = Desired().after(keyed(KEYS))[0]
+    ledger.usage(desired, "acme")
+    measured: list[Record] = []
+
+    def counting(record: Record) -> bytes:
+        measured.append(record)
+        return encode(record)
+
+    monkeypatch.setattr(usage, "encode", counting)
+    assert ledger.usage(desired.after(keyed([app()]))[0], "acme")[Quota.APPS] == 1
+    assert measured == [app()]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 8_000])
+def test_the_size_of_a_secret_is_known_without_its_key(size: int) -> None:
+    assert secret(size).size == size
+
+
+def test_tenant_records_with_and_without_quotas() -> None:
+    old = b'{"v":1,"tenant":"acme","apps":2,"routes":null,"plugins":null,"hostnames":null}'
+    assert decode("tenants.acme", old) == Tenant("acme", apps=2)
+    assert encode(Tenant("acme", apps=2)) == old
+    raised = tenant(domains=5, api_keys=7)
+    assert decode("tenants.acme", encode(raised)) == raised
+
+
+def test_tenants_leave_connections_for_the_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(descriptors, "auxiliary", lambda: 200)
+    admission = TenantAdmission(lambda: None)
+    admitted = [0] * 50
+    with ExitStack() as stack:
+        for number in range(50):
+            with pytest.raises(ApiError, match="in progress"):  # noqa: PT012
+                while True:
+                    stack.enter_context(admission.request(frozenset({str(number)}), internal=True))
+                    admitted[number] += 1
+    assert admitted[:2] == [32, 32]
+    assert sum(admitted) == 100
+    assert admission.usage("0")[Quota.CONCURRENT_REQUESTS] == 0
+
+
+def test_tenants_take_turns_and_the_platform_goes_first() -> None:
+    order: list[str | None] = []
+
+    async def main() -> None:
+        queue = TenantQueue()
+        resource = asyncio.Lock()
+
+        async def work(name: str | None) -> None:
+            async with queue.turn(None if name is None else frozenset({name})), resource:
+                order.append(name)
+                await asyncio.sleep(0)
+
+        await asyncio.gather(*map(work, ("a", "a", "a", "b", "b", None)))
+
+    asyncio.run(main())
+    assert order == ["a", None, "b", "a", "b", "a"]
