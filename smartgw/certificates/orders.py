@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.certificates.attempt import Orderer
 from smartgw.certificates.authorities import KNOWN, LOCAL
 from smartgw.certificates.backlog import Backlog
@@ -323,7 +324,7 @@ class CertificateOrders:
 
     def _tenant(self, site: Site | None) -> str:
         app = None if site is None or site.app_id is None else self._desired().app(site.app_id)
-        return _PLATFORM if app is None else app.tenant or _PLATFORM
+        return _PLATFORM if app is None or app.belongs_to == DEFAULT_TENANT else app.belongs_to
 
     async def _attempt(self, name: str, slot: str | None) -> None:
         """Order a certificate if it is due, and plan the next check.

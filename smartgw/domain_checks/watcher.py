@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.domain_checks.prober import ProofProber, Seen
 from smartgw.domain_checks.turns import LookTurns
 from smartgw.domains import hints, life
@@ -330,7 +331,9 @@ class DomainWatcher:
     def _slot_holder(self, app_id: str) -> str:
         """Return whose share a check uses: the tenant's, or the app's own if it has no tenant."""
         app = self._durable.desired.app(app_id)
-        return f"app {app_id}" if app is None or app.tenant is None else f"tenant {app.tenant}"
+        if app is None or app.belongs_to == DEFAULT_TENANT:
+            return f"app {app_id}"
+        return f"tenant {app.tenant}"
 
     async def _be_present(self, now: float) -> None:
         """Report to the other gateways that this one checks its share of domains."""

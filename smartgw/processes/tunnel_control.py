@@ -16,6 +16,7 @@ from smartgw.admission.callers import caller_of
 from smartgw.admission.sharing import may_have_more
 from smartgw.admission.strangers import StrangerLimit
 from smartgw.admission.verified_hosts import HostClaim
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.config.load import Settings, split_host_port
 from smartgw.problems.events import named
 from smartgw.problems.problem import PartFault, ProblemId
@@ -295,7 +296,7 @@ class HostTunnels:
         durable = self._gateway.durable
         for app_id in granted:
             app = None if durable is None else durable.desired.app(app_id)
-            if app is not None and app.tenant is not None:
+            if app is not None and app.belongs_to != DEFAULT_TENANT:
                 return f"tenant {app.tenant}"
         return f"apps {','.join(sorted(granted))}"
 

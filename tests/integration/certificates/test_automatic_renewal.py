@@ -535,6 +535,12 @@ async def test_a_server_error_for_a_tenants_domain_pauses_only_that_tenant(
     assert failed == ["noisy.example.com"]
 
 
+async def test_an_app_that_names_the_default_tenant_is_the_platforms(fleet: Fleet) -> None:
+    gateway = await fleet.start(hostnames=[])
+    await gateway.add_app("default", PRIVATE_CA_NAME)
+    assert (await gateway.certificate(PRIVATE_CA_NAME)).tenant == ""
+
+
 async def test_a_backlog_of_changes_does_not_hold_up_orders(fleet: Fleet) -> None:
     gateway = await fleet.start(hostnames=[])
     await gateway.certificate(BASE_DOMAIN)
