@@ -167,7 +167,7 @@ class ProblemWatch:
         self.requests = RequestBook()
         self._history = ProblemHistory()
         self.traffic = TrafficWatch(time.monotonic())
-        self.apps = AppCounts()
+        self.apps = AppCounts(self._tenant_of)
         self._bus = None if make_bus is None else make_bus(self._on_bus)
         self.usage = UsageLedger(settings, self._bus)
         self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
@@ -364,6 +364,10 @@ class ProblemWatch:
             # One that nobody can hear yet is told again soon.
             self._due = now + (REPORT_SECONDS if not self._bus or self._bus.connected else 0)
             self.report_now()
+
+    def _tenant_of(self, app_id: str) -> str:
+        desired = self._gateway.desired
+        return "" if desired is None else desired.tenant_of(app_id) or ""
 
     def _is_registered(self, app_id: str) -> bool:
         """Return whether an app is registered, or apps need not be."""

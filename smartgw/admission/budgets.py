@@ -4,6 +4,7 @@ This module does it in memory, `window.lua` in the store.
 """
 
 import hashlib
+from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -12,13 +13,16 @@ from smartgw.admission.bucket import UnitBucket
 from smartgw.admission.span import SECOND, Span
 from smartgw.admission.table import Table
 from smartgw.admission.window import DAY, NEVER, Quota, Window
+from smartgw.table_quota import TableQuota
 
 METERED: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
 """Exact paths on the gateway's own hostnames that the API charges itself, by the number of
 questions."""
 MOST_QUOTAS: Final = 200_000
-"""Maximum number of daily quotas in memory, 250 bytes each, and of buckets, 350 bytes each. Further
-callers are refused."""
+"""Maximum number of one tenant's daily quotas in memory, 300 bytes each, and of its buckets, 400
+bytes each. Further callers of that tenant are refused."""
+_SWEPT: Final = 4
+"""Entries that are checked for expiry when a new one is requested and room is getting scarce."""
 DAY_SPAN: Final = 0
 BUCKET_SPAN: Final = -1
 """What stands for the length of a window in the store."""
@@ -35,6 +39,7 @@ class Budget:
         window: length of the window in seconds, None for a day (UTC).
         units: cost of this charge. 0 only reads the budget.
         refills: it is a bucket, which refills in 60 s. `window` does not count then.
+        tenant: the tenant whose quota of counters it uses (see `Exchange.tenant`).
     """
 
     key: tuple[str, ...]
@@ -42,10 +47,11 @@ class Budget:
     window: float | None
     units: int
     refills: bool = False
+    tenant: str = ""
 
     def costing(self, units: int) -> "Budget":
         """Return the same budget for a charge of so many units."""
-        return Budget(self.key, self.limit, self.window, units, self.refills)
+        return Budget(self.key, self.limit, self.window, units, self.refills, self.tenant)
 
     @property
     def span(self) -> int:
@@ -136,7 +142,11 @@ class MemoryBudgets:
         self._capacity = table.capacity
         self._quotas: dict[Hashable, Quota] = {}
         self._buckets: dict[Hashable, UnitBucket] = {}
-        self._cleared = self._cleared_day = 0
+        self._quota_room = TableQuota(MOST_QUOTAS)
+        self._bucket_room = TableQuota(MOST_QUOTAS)
+        # The keys with their tenants, in the order in which they are checked for expiry.
+        self._quota_sweep: deque[tuple[Hashable, str]] = deque()
+        self._bucket_sweep: deque[tuple[Hashable, str]] = deque()
 
     def charge(self, budgets: Sequence[Budget], now: int, wall: int) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
@@ -197,6 +207,9 @@ class MemoryBudgets:
     def _take(self, budget: Budget, bucket: UnitBucket) -> None:
         """Charge a bucket. One that was never charged takes no room."""
         if not bucket.used:
+            if budget.key not in self._buckets:
+                self._bucket_room.add(budget.tenant)
+                self._bucket_sweep.append((budget.key, budget.tenant))
             self._buckets[budget.key] = bucket
         bucket.add(budget.units)
 
@@ -206,17 +219,15 @@ class MemoryBudgets:
         """Return the present state of a budget, or None if there is no room for another."""
         if budget.refills:
             return self._bucket(budget, now)
-        return self._quota(budget.key, wall) if budget.window is None else self._window(budget, now)
+        return self._quota(budget, wall) if budget.window is None else self._window(budget, now)
 
     def _bucket(self, budget: Budget, now: int) -> UnitBucket | None:
         bucket = self._buckets.get(budget.key)
         if bucket is None:
-            if len(self._buckets) >= MOST_QUOTAS:
-                if now - self._cleared >= SECOND:
-                    self._cleared = now
-                    self._buckets = {k: b for k, b in self._buckets.items() if not b.is_full(now)}
-                if len(self._buckets) >= MOST_QUOTAS:
-                    return None
+            if self._bucket_room.available(budget.tenant) < MOST_QUOTAS // 2:
+                self._sweep_buckets(now)
+            if not self._bucket_room.available(budget.tenant):
+                return None
             bucket = UnitBucket()
         bucket.settle(now, budget.limit)
         return bucket
@@ -231,17 +242,38 @@ class MemoryBudgets:
         window.settle(now, span)
         return window, span
 
-    def _quota(self, key: Hashable, wall: int) -> Quota | None:
-        """Return the current quota of a key, or None if there is no room for another."""
-        quota = self._quotas.get(key)
+    def _quota(self, budget: Budget, wall: int) -> Quota | None:
+        """Return the current quota of a budget, or None if there is no room for another."""
+        quota = self._quotas.get(budget.key)
         if quota is None:
-            if len(self._quotas) >= MOST_QUOTAS:
-                day = wall // DAY
-                if day > self._cleared_day:  # once: those of today stay, and each look takes long
-                    self._cleared_day = day
-                    self._quotas = {key: q for key, q in self._quotas.items() if q.day >= day}
-                if len(self._quotas) >= MOST_QUOTAS:
-                    return None
-            quota = self._quotas[key] = Quota()
+            if self._quota_room.available(budget.tenant) < MOST_QUOTAS // 2:
+                self._sweep_quotas(wall // DAY)
+            if not self._quota_room.available(budget.tenant):
+                return None
+            quota = self._quotas[budget.key] = Quota()
+            self._quota_room.add(budget.tenant)
+            self._quota_sweep.append((budget.key, budget.tenant))
         quota.settle(wall)
         return quota
+
+    def _sweep_buckets(self, now: int) -> None:
+        sweep = self._bucket_sweep
+        for _ in range(min(_SWEPT, len(sweep))):
+            key, tenant = sweep[0]
+            if self._buckets[key].is_full(now):
+                sweep.popleft()
+                del self._buckets[key]
+                self._bucket_room.remove(tenant)
+            else:
+                sweep.rotate(-1)
+
+    def _sweep_quotas(self, day: int) -> None:
+        sweep = self._quota_sweep
+        for _ in range(min(_SWEPT, len(sweep))):
+            key, tenant = sweep[0]
+            if self._quotas[key].day < day:
+                sweep.popleft()
+                del self._quotas[key]
+                self._quota_room.remove(tenant)
+            else:
+                sweep.rotate(-1)

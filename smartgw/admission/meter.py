@@ -53,7 +53,7 @@ class Meter:
             told = self._memory.ask(budgets, now, self._wall)
         else:
             checks = [check_of(budget, store.prefix) for budget in budgets]
-            if store.ask(checks, self._told, (then, context)):
+            if store.ask(checks, self._told, (then, context), _tenant_of(budgets)):
                 return None
         if told is None:
             told = BROKEN, ()
@@ -70,7 +70,7 @@ class Meter:
             self._memory.settle(changed, taken, *_now())
         else:
             checks = [check_of(budget, self.store.prefix, taken) for budget in changed]
-            self.store.ask(checks, _nobody, None)
+            self.store.ask(checks, _nobody, None, _tenant_of(budgets))
 
     @property
     def now(self) -> int:
@@ -99,6 +99,10 @@ class Meter:
 def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
     """Return the charge of a budget for the store. `taken`: see `Check`."""
     return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, taken
+
+
+def _tenant_of(budgets: Sequence[Budget]) -> str:
+    return budgets[0].tenant if budgets else ""
 
 
 def _answered(future: "asyncio.Future[Told]", wait: int, results: Sequence[int]) -> None:

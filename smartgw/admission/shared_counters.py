@@ -16,6 +16,7 @@ import hiredis
 
 from smartgw.admission import store_places
 from smartgw.admission.breaker import StoreBreaker, fault_of
+from smartgw.admission.sharing import FairShare, may_have_more
 from smartgw.admission.span import SECOND
 from smartgw.admission.store_connection import StoreConnection, StoreError, pack
 from smartgw.admission.store_places import Places
@@ -28,7 +29,10 @@ SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 
 BROKEN: Final = -2
-"""The wait of a check whose key holds something that no gateway put there."""
+"""The wait of a check that the store cannot decide: its key holds something that no gateway put
+there, or is new and its tenant has used its quota of keys."""
+TENANT_KEYS: Final = 250_000
+"""The default of `store.tenant_keys`."""
 _MOST_CHECKS: Final = 256
 """In one batch: half a millisecond of the store's time."""
 _MOST_WAITING: Final = 8_192
@@ -61,9 +65,18 @@ class SharedCounters:
     """
 
     def __init__(
-        self, places: Places, tag: str, budget: float, term: float, counters: "Counters"
+        self,
+        places: Places,
+        tag: str,
+        budget: float,
+        term: float,
+        counters: "Counters",
+        tenant_keys: int = TENANT_KEYS,
     ) -> None:
-        """`budget`: timeout of an answer in seconds. `term`: length of a window in seconds."""
+        """`budget`: timeout of an answer in seconds. `term`: length of a window in seconds.
+
+        `tenant_keys`: maximum number of keys of one tenant.
+        """
         self.breaker = StoreBreaker(term)
         self.prefix = f"sg1:{{{tag}}}:"
         self.tried = asyncio.Event()
@@ -75,7 +88,9 @@ class SharedCounters:
         counters.store_away = 1
         self._loop = asyncio.get_running_loop()
         self._connection: StoreConnection | None = None
+        self._tenant_keys = tenant_keys
         self._queue: list[_Asked] = []
+        self._queued = FairShare()
         self._under_way: list[_Asked] | None = None
         self._due = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -98,15 +113,20 @@ class SharedCounters:
 
     # ---- asking ----
 
-    def ask(self, checks: Sequence[Check], then: Then, context: object) -> bool:
+    def ask(self, checks: Sequence[Check], then: Then, context: object, tenant: str = "") -> bool:
         """Make these charges together, or none. `then` is called once, later.
 
-        Return False if the store is not available. Then `then` is not called.
+        Return False if the store is not available, or too many checks wait. Then `then` is not
+        called. With a `tenant` (see `Exchange.tenant`), its share of the queue and its quota of
+        keys apply.
         """
-        if self._connection is None or len(self._queue) >= _MOST_WAITING:
+        queued = self._queued.of_tenant(tenant)
+        if self._connection is None or not may_have_more(_MOST_WAITING, len(self._queue), queued):
             self.breaker.missed = True
             return False
-        self._queue.append((checks, then, context, self._loop.time()))
+        if tenant:
+            self._queued.add(tenant, "")
+        self._queue.append((checks, then, context, self._loop.time(), tenant))
         if self._under_way is None and not self._flush_is_due:
             self._flush_soon()
         return True
@@ -123,11 +143,23 @@ class SharedCounters:
             return
         batch, self._queue = self._queue[:_MOST_CHECKS], self._queue[_MOST_CHECKS:]
         self._under_way = batch
+        if self._queued.total:
+            for asked in batch:
+                if asked[4]:
+                    self._queued.remove(asked[4], "")
         # Of the one that has waited longest.
         self._due = batch[0][3] + self._budget
         if self._timer is None:
             self._timer = self._loop.call_at(self._due, self._look)
-        connection.send(packed(batch), self._answered)
+        connection.send(self._packed(batch, whole=False), self._answered)
+
+    def _packed(self, batch: "list[_Asked]", *, whole: bool) -> bytes:
+        """Return the command for a batch in the wire protocol."""
+        command = words(batch, whole=whole)
+        tenants = [asked[4] for asked in batch]
+        if any(tenants):
+            command += (f"{self.prefix}keys ", self._tenant_keys, *tenants)
+        return pack(command)
 
     def _answered(self, answer: object) -> None:
         batch, self._under_way = self._under_way, None
@@ -138,7 +170,7 @@ class SharedCounters:
             # Nothing of it was carried out. Whole this time, which has the server keep it.
             assert self._connection is not None
             self._under_way = batch
-            self._connection.send(packed(batch, whole=True), self._answered)
+            self._connection.send(self._packed(batch, whole=True), self._answered)
         else:
             self._under_way = batch
             self._fail(fault_of(str(answer)))
@@ -154,7 +186,7 @@ class SharedCounters:
         self.now = answer[0]
         self._look_at_clock(self.now)
         place = 1
-        for checks, then, context, _ in batch:
+        for checks, then, context, _, _ in batch:
             end = place + 1 + 2 * len(checks)
             self._counters.store_checks += len(checks)
             self._call(then, context, answer[place], answer[place + 1 : end])
@@ -205,11 +237,12 @@ class SharedCounters:
         self.breaker.open(fault, self._loop.time())
         left = (self._under_way or []) + self._queue
         self._under_way, self._queue = None, []
+        self._queued = FairShare()
         if connection is not None:
             connection.on_lost = None
             connection.close()
         self._lost.set()
-        for _, then, context, _ in left:
+        for _, then, context, _, _ in left:
             self._call(then, context, BROKEN, ())
 
     # ---- the store's life ----
@@ -243,7 +276,7 @@ class SharedCounters:
             await connection.call("SCRIPT", "LOAD", SCRIPT)
         trial = (f"{self.prefix}trial", 1 << 30, SECOND, 1, 0)
         async with asyncio.timeout(self._budget + _GRACE):
-            answer = await connection.call(*words([((trial,), _nobody, None, 0.0)]))
+            answer = await connection.call(*words([((trial,), _nobody, None, 0.0, "")]))
         if not isinstance(answer, list) or len(answer) != 4 or answer[1] != 0:
             raise StoreError(StoreFault.ANSWER, "a trial is answered by something else")
 
@@ -266,7 +299,7 @@ class SharedCounters:
         self.tried.set()
 
 
-_Asked = tuple[Sequence[Check], Then, object, float]
+_Asked = tuple[Sequence[Check], Then, object, float, str]
 
 
 def _nobody(context: object, wait: int, results: Sequence[int]) -> None:
@@ -277,7 +310,7 @@ def words(batch: "Sequence[_Asked]", *, whole: bool = False) -> list[Any]:
     """Return the command for a batch: EVALSHA with the digest, or EVAL with the `whole` script."""
     keys: list[str] = []
     numbers: list[int] = []
-    for checks, _, _, _ in batch:
+    for checks, _, _, _, _ in batch:
         rest = len(checks)
         for key, limit, span, units, taken in checks:
             rest -= 1
@@ -285,8 +318,3 @@ def words(batch: "Sequence[_Asked]", *, whole: bool = False) -> list[Any]:
             numbers += (limit, span, units, taken, rest)
     script = ("EVAL", SCRIPT) if whole else ("EVALSHA", SHA)
     return [*script, len(keys), *keys, *numbers]
-
-
-def packed(batch: "Sequence[_Asked]", *, whole: bool = False) -> bytes:
-    """Return the same command in the wire protocol."""
-    return pack(words(batch, whole=whole))

@@ -1,4 +1,4 @@
-"""Fair sharing: limits how much of a resource one app or caller may hold.
+"""Fair sharing: limits how much of a resource one tenant, app or caller may hold.
 
 It uses dynamic thresholds (Choudhury and Hahne, 1998): nobody may hold more than is still free. So
 one holder gets half, two get a third each, and a part always stays free.
@@ -16,6 +16,67 @@ TCP, questions to resolvers, lookups of hostnames, and handshakes of peers."""
 def may_have_more(limit: int, held_by_all: int, held_by_one: int) -> bool:
     """Return whether a holder may take one more unit of a resource with `limit` units."""
     return held_by_one < limit - held_by_all
+
+
+class FairShare:
+    """Counts the units of a pool or queue by tenant, and by member (an app or a client).
+
+    A member's `usage` includes the usage of its whole tenant. With `may_have_more`, a tenant
+    therefore holds at most half of the resource however many apps it has, and one app holds at most
+    a third, which leaves room for the other apps of its tenant.
+
+    The empty tenant is not counted. Requests have it when there is only one tenant (see
+    `Exchange.tenant`), so that such an installation keeps its full capacity.
+
+    Attributes:
+        total: the units that are held.
+    """
+
+    __slots__ = ("_by_member", "_by_tenant", "total")
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._by_tenant: dict[str, int] = {}
+        self._by_member: dict[str, int] = {}
+
+    def of_tenant(self, tenant: str) -> int:
+        """Return the units that a tenant holds."""
+        return self._by_tenant.get(tenant, 0) if tenant else 0
+
+    def of_member(self, member: str) -> int:
+        """Return the units that a member holds."""
+        return self._by_member.get(member, 0)
+
+    def usage(self, tenant: str, member: str) -> int:
+        """Return the units that count against a member: its own plus its tenant's."""
+        held = self._by_member.get(member, 0)
+        return held + self._by_tenant.get(tenant, 0) if tenant else held
+
+    def allows(self, limit: int, tenant: str, member: str) -> bool:
+        """Return whether a member may take more of a resource with `limit` units."""
+        return may_have_more(limit, self.total, self.usage(tenant, member))
+
+    def add(self, tenant: str, member: str, units: int = 1) -> None:
+        """Count units that a member takes."""
+        self.total += units
+        self._by_member[member] = self._by_member.get(member, 0) + units
+        if tenant:
+            self._by_tenant[tenant] = self._by_tenant.get(tenant, 0) + units
+
+    def remove(self, tenant: str, member: str, units: int = 1) -> None:
+        """Count units that a member returns."""
+        self.total -= units
+        _subtract(self._by_member, member, units)
+        if tenant:
+            _subtract(self._by_tenant, tenant, units)
+
+
+def _subtract(counts: dict[str, int], key: str, units: int) -> None:
+    left = counts.get(key, 0) - units
+    if left > 0:
+        counts[key] = left
+    else:
+        counts.pop(key, None)
 
 
 def holder_of(address: str) -> str:

@@ -5,8 +5,11 @@
 -- of UTC, -1 for a bucket; the units, 0 to look only; 0, or the time of an earlier charge, which
 -- these units correct, negative ones by giving back; how many of the budgets that follow are taken
 -- with this one, all or none.
+-- Optionally followed by: the prefix of the keys that count each tenant's keys; the maximum number
+-- of keys of a tenant; and for each group its tenant, or '' if its keys are not counted.
 -- Returns the store's time and, for each such group: the wait in microseconds (0: taken, -1: never
--- fits, -2: a key holds something else); then for each budget: the units used, when that changes.
+-- fits, -2: a key holds something else, or the tenant has too many keys); then for each budget: the
+-- units used, when that changes.
 
 local floor, ceil, min, max = math.floor, math.ceil, math.min, math.max
 local byte, char, sub = string.byte, string.char, string.sub
@@ -14,6 +17,7 @@ local DAY = 86400000000
 local HEAD = 26 -- bytes of '<BddI4I4B'
 local BUCKET, PARTS = -1, 60000 -- a unit of a bucket has so many parts
 local MOST = 4294967295
+local BUCKET_LIFE = 64000 -- milliseconds that a tenant's bucket is kept at least
 
 local clock = redis.call('TIME')
 local now = clock[1] * 1000000 + clock[2]
@@ -54,7 +58,7 @@ local function settle(s)
 end
 
 local function bucket(key, value, limit)
-  local used, at, moved = 0, floor(now / 1000), false
+  local used, at, moved, written = 0, floor(now / 1000), false, nil
   if value then
     if #value ~= 17 or byte(value) ~= 66 then return nil end
     local _, before
@@ -63,8 +67,10 @@ local function bucket(key, value, limit)
     if at > before then used = max(0, used - (at - before) * limit) end
     -- Another capacity may count from the next call on.
     moved = at ~= before
+    written = before * 1000
   end
-  return {key = key, span = BUCKET, parts = used, at = at, used = ceil(used / PARTS), moved = moved}
+  return {key = key, span = BUCKET, parts = used, at = at, used = ceil(used / PARTS), moved = moved,
+    written = written}
 end
 
 local function load(key, span, limit)
@@ -82,8 +88,9 @@ local function load(key, span, limit)
       local _
       _, day, used = struct.unpack('<BdI4', value)
     end
+    local written = value and day * DAY
     if today > day then day, used = today, 0 end
-    return {key = key, span = 0, day = day, used = used}
+    return {key = key, span = 0, day = day, used = used, written = written}
   end
   local place = ceil(span / 60000)
   local s = {key = key, span = span, place = place, cell = place * 250}
@@ -93,6 +100,7 @@ local function load(key, span, limit)
     _, s.newest, s.due, s.used, s.count, s.gap = struct.unpack('<BddI4I4B', value)
     s.packed = sub(value, HEAD + 1)
     if #s.packed % 3 ~= 0 or (s.packed == '') ~= (s.used == s.count) then return nil end
+    s.written = s.newest
     settle(s)
   else
     s.newest, s.due, s.used, s.count, s.gap, s.packed, s.at = 0, 0, 0, 0, 0, '', now
@@ -216,12 +224,81 @@ local function change(s)
   end
 end
 
-local function save(s)
-  if s.span == BUCKET and s.parts == 0 then
+-- A tenant's keys expire by themselves, so they are counted by the period of their last write. A
+-- period is at least as long as a key lives, so only the current and the previous one have live keys.
+-- The count includes expired keys until their period is over.
+local COUNT_PREFIX, MAX_KEYS = ARGV[5 * #KEYS + 1], tonumber(ARGV[5 * #KEYS + 2])
+local COUNT_FORMAT, COUNT_BYTES = '<ddI4I4', 24
+local key_counts = {}
+
+local function period_of(s)
+  if s.span == 0 then return DAY end
+  local life, period = s.span == BUCKET and BUCKET_LIFE * 1000 or s.span, 1000000
+  while period < life do period = period * 2 end
+  return period
+end
+
+local function key_count(tenant)
+  local count = key_counts[tenant]
+  if count then return count end
+  count = {total = 0, periods = {}}
+  key_counts[tenant] = count
+  local value = redis.pcall('GET', COUNT_PREFIX .. tenant)
+  if type(value) ~= 'string' or #value % COUNT_BYTES ~= 0 then return count end
+  for at = 1, #value, COUNT_BYTES do
+    local period, index, current, previous = struct.unpack(COUNT_FORMAT, value, at)
+    local age = floor(now / period) - index
+    if age == 1 and period ~= DAY then
+      current, previous = 0, current
+    elseif age > 0 then
+      current, previous = 0, 0
+    end
+    count.periods[period] = {current = current, previous = previous}
+    count.total = count.total + current + previous
+  end
+  return count
+end
+
+local function count_key(s, tenant)
+  local period = period_of(s)
+  local age = s.written and floor(now / period) - floor(s.written / period)
+  if age and age <= 0 then return end
+  local count = key_count(tenant)
+  local keys = count.periods[period] or {current = 0, previous = 0}
+  count.periods[period], count.changed = keys, true
+  keys.current = keys.current + 1
+  if age == 1 and keys.previous > 0 then
+    keys.previous = keys.previous - 1
+  else
+    count.total = count.total + 1
+  end
+end
+
+local function save_key_counts()
+  for tenant, count in pairs(key_counts) do
+    if count.changed then
+      local value, longest = '', 0
+      for period, keys in pairs(count.periods) do
+        if keys.current + keys.previous > 0 then
+          value = value
+            .. struct.pack(COUNT_FORMAT, period, floor(now / period), keys.current, keys.previous)
+          longest = max(longest, period)
+        end
+      end
+      redis.call('SET', COUNT_PREFIX .. tenant, value, 'PX', 2 * longest / 1000)
+    end
+  end
+end
+
+local function save(s, tenant)
+  if tenant then count_key(s, tenant) end
+  if s.span == BUCKET and s.parts == 0 and not tenant then
     redis.call('DEL', s.key)
   elseif s.span == BUCKET then
+    -- A tenant's bucket that came and went with every call would be counted many times.
+    local life = s.parts == 0 and 0 or ceil(s.parts / s.limit) + 1000
     redis.call('SET', s.key, struct.pack('<Bdd', 66, s.parts, s.at),
-      'PX', ceil(s.parts / s.limit) + 1000)
+      'PX', tenant and max(life, BUCKET_LIFE) or life)
   elseif s.span == 0 then
     local left = (s.day + 1) * DAY - now
     redis.call('SET', s.key, struct.pack('<BdI4', 81, s.day, s.used),
@@ -236,9 +313,12 @@ end
 local out = {now}
 local n = 1
 local first = 1
+local tenant_at = 5 * #KEYS + 2
 while first <= #KEYS do
   local last = first + tonumber(ARGV[5 * first])
   local group, verdict = {}, 0
+  tenant_at = tenant_at + 1
+  local tenant = ARGV[tenant_at] ~= '' and ARGV[tenant_at]
   for i = first, last do
     local limit = tonumber(ARGV[5 * i - 4])
     local s = load(KEYS[i], tonumber(ARGV[5 * i - 3]), limit)
@@ -248,6 +328,12 @@ while first <= #KEYS do
     end
     s.limit, s.units, s.taken = limit, tonumber(ARGV[5 * i - 2]), tonumber(ARGV[5 * i - 1])
     group[i] = s
+    -- A correction is always written, because its call was already served.
+    local is_new = not s.written and s.units > 0 and s.taken == 0
+    if tenant and is_new and key_count(tenant).total >= MAX_KEYS then
+      verdict = -2
+      break
+    end
     local more = s.taken > 0 and 0 or wait(s, s.units, limit)
     if more == -1 or verdict >= 0 and more > verdict then verdict = more end
   end
@@ -260,10 +346,10 @@ while first <= #KEYS do
     else
       if verdict == 0 and s.units ~= 0 then
         change(s)
-        save(s)
+        save(s, tenant)
       elseif s.moved then
         -- Else a refused caller's wait would begin anew with each try, after a step of the clock.
-        save(s)
+        save(s, tenant)
       end
       out[n + 1], out[n + 2] = s.used, reset(s, s.limit)
     end
@@ -271,4 +357,5 @@ while first <= #KEYS do
   end
   first = last + 1
 end
+save_key_counts()
 return out

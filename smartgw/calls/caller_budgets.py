@@ -22,10 +22,13 @@ class CallerBudgets:
 
     __slots__ = ("budgets", "limits", "policies")
 
-    def __init__(self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-") -> None:
+    def __init__(
+        self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-", tenant: str = ""
+    ) -> None:
         """`caller`: a word without spaces that no other caller has.
 
         `model`: such a word for a model of a catalogue. Each has a budget of its own.
+        `tenant`: see `Budget`.
         """
         self.limits = limits
         budgets: list[Budget] = []
@@ -37,7 +40,8 @@ class CallerBudgets:
         ):
             if limit is not None:
                 refills = name != CALLER_DAY
-                budgets.append(Budget((name, app_id, who), limit, None, 1, refills=refills))
+                key = name, app_id, who
+                budgets.append(Budget(key, limit, None, 1, refills=refills, tenant=tenant))
                 seconds = _MINUTE if refills else _DAY
                 self.policies.append(LimitPolicy(name, limit, seconds, prefix))
         self.budgets = tuple(budgets)

@@ -1,6 +1,6 @@
-"""Shares the memory for held bodies among clients (contract 14.12)."""
+"""Shares the memory for held bodies among tenants and clients (contract 14.12)."""
 
-from smartgw.admission.sharing import may_have_more
+from smartgw.admission.sharing import FairShare
 
 
 class BodyRoom:
@@ -8,23 +8,20 @@ class BodyRoom:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.held = 0
-        self._by_client: dict[str, int] = {}
+        self._share = FairShare()
 
-    def take(self, client: str, size: int) -> bool:
-        """Take room for more bytes. Return False if this client has its share."""
-        held = self._by_client.get(client, 0)
-        if not may_have_more(self.limit, self.held, held):
+    @property
+    def held(self) -> int:
+        """The bytes that are held."""
+        return self._share.total
+
+    def take(self, client: str, size: int, tenant: str = "") -> bool:
+        """Take room for more bytes. Return False if this client or its tenant has its share."""
+        if not self._share.allows(self.limit, tenant, client):
             return False
-        self.held += size
-        self._by_client[client] = held + size
+        self._share.add(tenant, client, size)
         return True
 
-    def give_back(self, client: str, size: int) -> None:
+    def give_back(self, client: str, size: int, tenant: str = "") -> None:
         """Return the room of a body, or of a part of it."""
-        self.held -= size
-        left = self._by_client.get(client, 0) - size
-        if left > 0:
-            self._by_client[client] = left
-        else:
-            self._by_client.pop(client, None)
+        self._share.remove(tenant, client, size)

@@ -76,8 +76,9 @@ class RatesConfig(Section):
     )
     callers: Annotated[Count, Field(ge=1000)] = Field(
         default=200_000,
-        description="Number of callers of apps with a separate window in each process. Each takes "
-        "300 bytes, at most 1.3 KiB. During a flood, further callers share windows.",
+        description="Number of callers of one tenant's apps with a separate window in each process."
+        " All tenants together have at most twice as many. Each takes 300 bytes, at most 1.3 KiB. "
+        "During a flood, further callers of the same tenant share windows.",
     )
 
 
@@ -128,6 +129,12 @@ class StoreConfig(Section):
         default=0.05,
         description="Seconds that a request may wait for the store. After a timeout, the request "
         "counts, and each process counts alone until the store responds in time again.",
+    )
+    tenant_keys: Annotated[Count, Field(ge=1000)] = Field(
+        default=250_000,
+        description="Maximum number of keys that one tenant has in the store, if there are several "
+        "tenants. Beyond it, each process counts the rate limits of that tenant's new callers by "
+        "itself, and their budgets get 503.",
     )
 
     @field_validator("kind")

@@ -50,7 +50,7 @@ class CompressPlugin(Plugin):
         if coding is None:
             return None
         if exchange.request.method != b"HEAD":
-            response.encoder = new_encoder(coding)
+            response.encoder = new_encoder(coding, exchange.tenant, exchange.app_id)
             if response.encoder is None:
                 return None
             response.length = CHUNKED

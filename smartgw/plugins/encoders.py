@@ -7,8 +7,9 @@ import zlib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import finalize
 
+from smartgw.admission.sharing import FairShare, may_have_more
 from smartgw.rules.routed import Encoder
 from smartgw_hosts.http.syntax import members
 
@@ -82,15 +83,17 @@ ENCODERS: Final[Mapping[bytes, Callable[[], Encoder]]] = {
     b"gzip": GzipEncoder,
 }
 """The codings, the best one first."""
-_in_use: "WeakSet[Encoder]" = WeakSet()
+_in_use: Final = FairShare()
 
 
-def new_encoder(coding: bytes) -> Encoder | None:
-    """Return an encoder, or None if too many are in use."""
-    if len(_in_use) >= MAX_ENCODERS:
+def new_encoder(coding: bytes, tenant: str = "", app_id: str = "") -> Encoder | None:
+    """Return an encoder, or None if too many are in use. `tenant`: see `Exchange.tenant`."""
+    held = _in_use.usage(tenant, app_id) if tenant else 0
+    if not may_have_more(MAX_ENCODERS, _in_use.total, held):
         return None
     encoder = ENCODERS[coding]()
-    _in_use.add(encoder)
+    _in_use.add(tenant, app_id)
+    finalize(encoder, _in_use.remove, tenant, app_id)
     return encoder
 
 

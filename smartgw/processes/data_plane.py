@@ -187,7 +187,9 @@ class LocalDataPlane:
         store = None
         if places is not None:
             budget, term = settings.store.budget, settings.rates.window
-            store = SharedCounters(places, settings.cluster, budget, term, self.counters)
+            store = SharedCounters(
+                places, settings.cluster, budget, term, self.counters, settings.store.tenant_keys
+            )
         self._proxy.limits.start(store)
         if self._https is not None:
             self._https.start()

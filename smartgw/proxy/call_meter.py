@@ -63,7 +63,7 @@ class CallMeter:
         self._catalogues = catalogues
         self._go_on = go_on
         self._room = BodyRoom(settings.limits.held_bytes)
-        self._known: dict[tuple[str, str, str | bytes], CallerBudgets] = {}
+        self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
@@ -211,7 +211,7 @@ class CallMeter:
         more = body.memory - call.room
         if more <= 0:
             return None
-        if not self._room.take(holder_of(exchange.client), more):
+        if not self._room.take(holder_of(exchange.client), more, exchange.tenant):
             exchange.detail = "too many large calls are under way; send this one again"
             return Reason.OVERLOADED
         call.room += more
@@ -273,13 +273,16 @@ class CallMeter:
         assert vhost is not None
         deployed = None if exchange.routed is None else exchange.routed.deployed
         model = "" if deployed is None else deployed.model
-        key = vhost.app_id, model, exchange.client if consumer is None else consumer.line
+        caller = exchange.client if consumer is None else consumer.line
+        key = exchange.tenant, vhost.app_id, model, caller
         known = self._known.get(key)
         if known is None or (known.limits is not call.budget and known.limits != call.budget):
             if len(self._known) >= _MOST_KNOWN:
                 self._known.clear()
             word = identity_key(model) if model else "-"
-            known = CallerBudgets(call.budget, vhost.app_id, exchange.caller_word, word)
+            known = CallerBudgets(
+                call.budget, vhost.app_id, exchange.caller_word, word, exchange.tenant
+            )
             self._known[key] = known
         return known
 
@@ -356,7 +359,7 @@ class CallMeter:
         """Forget the body of a call."""
         body, call.body = call.body, None
         if body is not None:
-            self._room.give_back(holder_of(exchange.client), call.room)
+            self._room.give_back(holder_of(exchange.client), call.room, exchange.tenant)
 
 
 def for_host(

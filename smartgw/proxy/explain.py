@@ -162,7 +162,7 @@ class Explanation:
             return
         if self._is_full(exchange, None):
             return
-        reason = filters.bars(vhost, proxy.counters.in_flight)
+        reason = filters.bars(vhost, exchange.tenant, proxy.counters.in_flight)
         if reason is not None:
             self._refuse("admit", reason)
             return

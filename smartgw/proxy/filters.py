@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from smartgw.admission.budgets import METERED
-from smartgw.admission.sharing import may_have_more
+from smartgw.admission.sharing import FairShare, may_have_more
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.errors import Reason
 from smartgw.proxy import edge
 from smartgw.proxy.authenticator import Authenticator
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer
 
 _MAX_HOSTNAMES = 4_096
+_MIN_CONNECTION_SHARE: Final = 16
+"""A tenant may always have requests for this fraction of the upstream connections."""
 _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 # A name of a module is found three times faster than a member of an enumeration.
 _ACTIVE: Final[AppState] = AppState.ACTIVE
@@ -71,7 +74,7 @@ class Filters:
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}
-        self._by_app: dict[str, int] = {}
+        self._in_flight = FairShare()
         self._pseudonym = settings.cluster.encode()
         self._id_prefix = b"%x-" % random.SystemRandom().getrandbits(64)
         self._id_count = 0
@@ -217,6 +220,8 @@ class Filters:
 
     def _enter(self, exchange: Exchange, vhost: VirtualHost) -> Reason | None:
         exchange.vhost = vhost
+        if self._router.snapshot.multi_tenant:
+            exchange.tenant = vhost.tenant or DEFAULT_TENANT
         if is_reserved(exchange.request.target):
             return Reason.RESERVED_PATH
         if exchange.request.upgrade:
@@ -276,32 +281,45 @@ class Filters:
         """Refuse the request if the app is suspended or retired (3.4), or if the gateway is
         overloaded.
 
-        One app may hold at most as many requests as the others leave free. A preflight is answered
-        here, even if no host is healthy.
+        Requests are shared by tenant, then by app (see `FairShare`). A preflight is answered here,
+        even if no host is healthy.
         """
         if exchange.preflight is not None:
             return FilterAction.ANSWER
         vhost = exchange.vhost
         assert vhost is not None
-        reason = self.bars(vhost, self._counters.in_flight - 1)
+        reason = self.bars(vhost, exchange.tenant, self._counters.in_flight - 1)
         if reason is None:
-            self._by_app[vhost.app_id] = self._by_app.get(vhost.app_id, 0) + 1
+            self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
         elif reason is Reason.NOT_READY:
             exchange.detail = "The app's record cannot be read by this version of the gateway."
         return reason
 
-    def bars(self, vhost: VirtualHost, others: int) -> Reason | None:
+    def bars(self, vhost: VirtualHost, tenant: str, others: int) -> Reason | None:
         """Return why an app may not have one more request, or None.
 
-        `others` counts requests in flight.
+        `tenant`: see `Exchange.tenant`. `others` counts requests in flight.
         """
         if vhost.policy.state is not _ACTIVE:
             return OFF[vhost.policy.state]
-        held = self._by_app.get(vhost.app_id, 0)
+        held = self._in_flight.usage(tenant, vhost.app_id)
         if self._handler.shedding or not may_have_more(self._requests, others, held):
             return Reason.OVERLOADED
+        if tenant and not self._may_connect(tenant, others):
+            return Reason.OVERLOADED
         return None
+
+    def _may_connect(self, tenant: str, others: int) -> bool:
+        """Return whether a tenant is within its share of the process's upstream connections.
+
+        With few file descriptors, these run out before `limits.requests` is reached. Each request
+        uses at most one, so the tenant's requests stand for its connections.
+        """
+        pools = self._router.pools
+        busy = min(others, self._counters.upstream_connections + pools.dialling)
+        allowed = max(pools.most - busy, pools.most // _MIN_CONNECTION_SHARE, 1)
+        return self._in_flight.of_tenant(tenant) < allowed
 
     def choose(self, exchange: Exchange) -> Reason | None:
         """Find the route of the request by the rules of its app (15.2).
@@ -373,12 +391,7 @@ class Filters:
     def leave(self, exchange: Exchange) -> None:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
-        app = exchange.vhost.app_id
-        held = self._by_app[app] - 1
-        if held:
-            self._by_app[app] = held
-        else:
-            del self._by_app[app]
+        self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
 
 
 def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterAction | None:

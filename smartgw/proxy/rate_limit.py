@@ -15,7 +15,7 @@ from smartgw.admission.limit_fields import LimitFields, LimitPolicy
 from smartgw.admission.meter import Meter
 from smartgw.admission.shared_counters import BROKEN, Check, SharedCounters
 from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import Table
+from smartgw.admission.table import Table, TenantTables
 from smartgw.errors import ANSWERS, Reason, counted
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
@@ -64,10 +64,11 @@ SIGNED: Final = Kind("signed", "credentials of an address")
 class CallerWindow:
     """The window that a request is charged to: one caller's, of one kind."""
 
-    __slots__ = ("caller", "key", "kind", "limit")
+    __slots__ = ("caller", "key", "kind", "limit", "tenant")
 
-    def __init__(self, kind: Kind, app_id: str, caller: str, limit: int) -> None:
+    def __init__(self, kind: Kind, app_id: str, caller: str, limit: int, tenant: str = "") -> None:
         self.kind = kind
+        self.tenant = tenant
         self.caller = caller
         self.key = (kind.name, app_id, caller)
         self.limit = limit
@@ -89,7 +90,9 @@ class Limits:
         self._span = Span.of(rates.window)
         self._seconds = math.ceil(rates.window)
         counters = self._counters = handler.counters
-        self._table = Table(self._span, rates.callers)
+        self._tables = TenantTables(rates.callers)
+        # For the gateway's own windows, and for apps without a tenant.
+        self._table = self._tables.table("", self._span)
         self.meter = Meter(self._table, counters)
         self._callers: dict[str, str] = {}
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
@@ -123,9 +126,9 @@ class Limits:
             await self.store.stop()
 
     def _tidy(self) -> None:
-        self._table.tidy(_ns() // 1000)
-        self._counters.limit_callers = len(self._table)
-        self._counters.limit_squeezed = self._table.squeezed
+        self._tables.tidy(_ns() // 1000)
+        self._counters.limit_callers = len(self._tables)
+        self._counters.limit_squeezed = self._tables.squeezed
         self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
 
     # ---- what the filters call ----
@@ -161,10 +164,10 @@ class Limits:
         """
         place = self._place(exchange.vhost, exchange.client)
         now = _ns() // 1000
-        self._table.find(place.key, now).charge(now, 1, place.limit, self._span)
+        self._table_of(place).find(place.key, now).charge(now, 1, place.limit, self._span)
         exchange.limits = self._known(place, now)
         if self.store is not None:
-            self.store.ask((self._check(place, 1),), _nobody, None)
+            self.store.ask((self._check(place, 1),), _nobody, None, exchange.tenant)
 
     def fields(self, exchange: Exchange) -> LimitFields:
         """Return the rate limit fields of a request that was not charged, from the local counts
@@ -200,7 +203,7 @@ class Limits:
         place = self._place(exchange.vhost, exchange.client)
         if self.store is None:
             now = _ns() // 1000
-            window = self._table.find(place.key, now)
+            window = self._table_of(place).find(place.key, now)
             window.settle(now, self._span)
             window.refund(exchange.charged, 1, self._span)
         else:
@@ -212,7 +215,7 @@ class Limits:
         Charge nothing.
         """
         place = self._place(vhost, client)
-        window = self._table.known(place.key)
+        window = self._table_of(place).known(place.key)
         if window is None:
             return place.limit, 0, 0.0
         now = _ns() // 1000
@@ -234,7 +237,7 @@ class Limits:
     def _alone(
         self, exchange: Exchange, place: CallerWindow, units: int, now: int
     ) -> Reason | None:
-        window = self._table.find(place.key, now)
+        window = self._table_of(place).find(place.key, now)
         limit = place.limit
         wait = window.charge(now, units, limit, self._span)
         if place.kind is LATER:
@@ -249,7 +252,7 @@ class Limits:
         return None
 
     def _known(self, place: CallerWindow, now: int) -> LimitFields:
-        window = self._table.known(place.key)
+        window = self._table_of(place).known(place.key)
         if window is None:
             return self._fields(place, 0, 0)
         window.settle(now, self._span)
@@ -300,7 +303,8 @@ class Limits:
             full = self._known_full(store, place, units, now)
             if full is not None:
                 return self._over(exchange, place, *full)
-        if store.ask((self._check(place, units),), self._told, (exchange, place, units)):
+        check = self._check(place, units)
+        if store.ask((check,), self._told, (exchange, place, units), exchange.tenant):
             return FilterAction.WAIT
         self._counters.limit_alone += 1
         return self._alone(exchange, place, units, now)
@@ -321,7 +325,10 @@ class Limits:
             del self._refused[place.key]
         if now < store.breaker.doubted_until * SECOND:
             # The store does not know what was admitted while it was away; this process does.
-            window = self._table.find(place.key, now)
+            # An overflow window also counts other callers, so it proves nothing.
+            window = self._table_of(place).exclusive(place.key)
+            if window is None:
+                return None
             window.settle(now, self._span)
             wait = window.wait(now, units, place.limit, self._span)
             if wait:
@@ -359,7 +366,9 @@ class Limits:
             used, reset = results
             if units:
                 # Counted here too, so that there is something to go by when the store is away.
-                self._table.find(place.key, now).charge(now, units, place.limit, self._span)
+                self._table_of(place).find(place.key, now).charge(
+                    now, units, place.limit, self._span
+                )
             exchange.limits = self._fields(place, used, reset)
             exchange.charged = store.now
             if place.kind is LATER:
@@ -384,7 +393,12 @@ class Limits:
         if not vhost.app_id:
             return CallerWindow(OWN, "", caller, self._own)
         limit = vhost.policy.limit
-        return CallerWindow(APP, vhost.app_id, caller, self._app if limit is None else limit)
+        if limit is None:
+            limit = self._app
+        return CallerWindow(APP, vhost.app_id, caller, limit, vhost.tenant)
+
+    def _table_of(self, place: CallerWindow) -> Table:
+        return self._tables.table(place.tenant, self._span) if place.tenant else self._table
 
     def _caller(self, client: str) -> str:
         caller = self._callers.get(client)

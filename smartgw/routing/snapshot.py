@@ -194,6 +194,7 @@ class Snapshot:
         tenants: the app of each tenant that has a single one.
         changing: hosts whose change has not reached all of `apps` and `internal` yet. The methods
             apply it to what they return, so no request meets a former entry (1.4).
+        multi_tenant: the apps belong to several tenants. Apps without a tenant count as one.
     """
 
     labels: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
@@ -205,6 +206,7 @@ class Snapshot:
     tenants: PersistentMap[str, str] = field(default_factory=PersistentMap)
     internal: PersistentMap[str, VirtualHost] = field(default_factory=PersistentMap)
     changing: Mapping[str, Placement] = field(default_factory=dict)
+    multi_tenant: bool = False
     _found: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
     def lookup(self, hostname: bytes) -> VirtualHost | None:

@@ -455,17 +455,25 @@ class RoutingTable:
 
     def _made(self, draft: _Draft) -> Snapshot:
         before = self.snapshot
+        apps = draft.apps.done()
+        internal = draft.internal.done()
         return Snapshot(
             draft.labels.done(),
             draft.hostnames.done(),
-            draft.apps.done(),
+            apps,
             before.bases,
             before.own,
             self._complete and (before.complete or not self.filling),
             draft.tenants.done(),
-            draft.internal.done(),
+            internal,
             self._changing.copy(),
+            multi_tenant=self._is_multi_tenant(len(apps) + len(internal)),
         )
+
+    def _is_multi_tenant(self, app_count: int) -> bool:
+        if len(self._apps_of_tenant) != 1:
+            return bool(self._apps_of_tenant)
+        return len(next(iter(self._apps_of_tenant.values()))) < app_count
 
     def _label(self, draft: _Draft, label: bytes) -> None:
         """Assign a label to its registered app, else to the app with this default label (3.3)."""

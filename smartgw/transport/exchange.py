@@ -448,6 +448,8 @@ class Exchange:
         charged: time of the charge to the rate limit, by the clock that counts. 0: not charged.
         status: status of the response, 0 before it.
         admitted: the request counts towards its app's share.
+        tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
+            empty if all apps belong to one tenant, and for requests that are not for an app.
         over: the exchange has ended, and later events are ignored.
         routed: what the app's rules decided, None for an app without rules.
         side: the old or the new rules, None unless its app is in a rollout (16.10).
@@ -495,6 +497,7 @@ class Exchange:
         "started",
         "status",
         "subprotocol",
+        "tenant",
         "trace",
         "trailers",
         "tried",
@@ -559,6 +562,7 @@ class Exchange:
         self.sent_bytes = 0
         self.request_done = False
         self.admitted = False
+        self.tenant = ""
         self.over = False
 
     @property

@@ -11,6 +11,7 @@ import pytest
 from smartgw.callers.keys import ApiKey, digest_of, make_text
 from smartgw.callers.terms import read_terms
 from smartgw.config.load import Settings
+from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
 from smartgw.state.records import register
@@ -72,11 +73,14 @@ class InProcessProxy:
         self._table = RoutingTable(self.settings.base_domains, ())
         self._table.declare((), complete=True)
 
-    def put_app(self, app_id: str, tenant: str | None = None, **terms: Any) -> None:
+    def put_app(
+        self, app_id: str, tenant: str | None = None, rules: object = None, **terms: Any
+    ) -> None:
         """Register or replace an app that has one host."""
         app = register(app_id=app_id, tenant=tenant, terms=read_terms(terms))
-        update = AppUpdate(app_id, app_id.encode(), (), app.policy, tenant=tenant or "")
-        self._table.register([update], ())
+        document = None if rules is None else json.dumps(rules).encode()
+        update = AppUpdate(app_id, app_id.encode(), (), app.policy, document, tenant or "")
+        self._table.register([ruled(update)], ())
         self._table.publish()
         key = identity_of(app_id).public_key
         host = HostUpdate(app_id, "http://127.0.0.1:1", key, (app_id,), 100, routed=True)

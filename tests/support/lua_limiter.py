@@ -55,7 +55,7 @@ class Script:
         return answers
 
     def command(self, checks: Sequence[Check], now: int) -> bytes:
-        batch = words([(checks, nobody, None, 0.0)])
+        batch = words([(checks, nobody, None, 0.0, "")])
         return pack(["EVALSHA", self.digest, *batch[2:], now])
 
     def close(self) -> None:

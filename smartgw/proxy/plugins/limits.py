@@ -1,19 +1,19 @@
 """Counts requests for the plugin `limit`, in the cluster's store or in this process."""
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from smartgw.admission.shared_counters import BROKEN, SharedCounters
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import Table
+from smartgw.admission.span import SECOND
+from smartgw.admission.table import Table, TenantTables
 from smartgw.plugins.limit import Charge
 from smartgw.transport.exchange import Exchange
 
-_MAX_CALLERS: Final = 400_000
-"""Callers with a window of their own. All lengths of windows share them."""
-_MAX_OF_SPAN: Final = 50_000
-"""Of these, the callers with a window of one length."""
+_MAX_WINDOWS: Final = 200_000
+"""Windows of one tenant, over all window lengths."""
+_TIDY_SECONDS: Final = 1.0
 Then = Callable[[Exchange, object], None]
 
 
@@ -23,7 +23,13 @@ class PluginLimits:
     def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
         """`store` returns the shared counters, or None if this process counts alone."""
         self._store = store
-        self._tables: dict[int, Table] = {}
+        self._tables = TenantTables(_MAX_WINDOWS)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def stop(self) -> None:
+        """Stop removing unused windows."""
+        if self._timer is not None:
+            self._timer.cancel()
 
     def charge(self, exchange: Exchange, charge: Charge, then: Then) -> object:
         """Return the result of a charge, or None: then `then` gets it later."""
@@ -31,19 +37,21 @@ class PluginLimits:
         span = charge.span
         key = "rule", exchange.vhost.app_id, charge.key, exchange.caller_word
         now = _now()
-        window = self._table(span).find(key, now)
-        window.settle(now, span)
-        # What this process has let pass is a part of what the cluster has.
-        wait = window.wait(now, 1, charge.requests, span)
-        if wait:
-            return -(-wait // SECOND)
+        table = self._table(exchange, charge)
         store = self._store()
         if store is not None:
+            # What this process has admitted is a part of the cluster's count. An overflow window
+            # also counts other callers, so it proves nothing.
+            window = table.exclusive(key)
+            if window is not None:
+                window.settle(now, span)
+                wait = window.wait(now, 1, charge.requests, span)
+                if wait:
+                    return -(-wait // SECOND)
             check = f"{store.prefix}{' '.join(key)}", charge.requests, span.length, 1, 0
-            if store.ask((check,), self._told, (exchange, charge, key, then)):
+            if store.ask((check,), self._told, (exchange, charge, key, then), exchange.tenant):
                 return None
-        window.charge(now, 1, charge.requests, span)
-        return 0
+        return -(-table.find(key, now).charge(now, 1, charge.requests, span) // SECOND)
 
     def _told(
         self,
@@ -54,21 +62,21 @@ class PluginLimits:
         """Handle the store's answer, or its absence."""
         exchange, charge, key, then = asked
         if wait == 0 or wait == BROKEN:
-            now, span = _now(), charge.span
-            wait = self._table(span).find(key, now).charge(now, 1, charge.requests, span)
-            # The store has the last word, if it has said any.
-            wait = 0 if results else wait
+            now = _now()
+            window = self._table(exchange, charge).find(key, now)
+            local_wait = window.charge(now, 1, charge.requests, charge.span)
+            wait = local_wait if wait == BROKEN else 0
         then(exchange, -(-wait // SECOND))
 
-    def _table(self, span: Span) -> Table:
-        table = self._tables.get(span.length)
-        if table is None:
-            # Rules have whole seconds up to an hour, so there are 3,600 tables at most.
-            table = self._tables[span.length] = Table(span, 0)
-            share = min(_MAX_OF_SPAN, _MAX_CALLERS // len(self._tables))
-            for each in self._tables.values():
-                each.capacity = share
-        return table
+    def _table(self, exchange: Exchange, charge: Charge) -> Table:
+        assert exchange.vhost is not None
+        if self._timer is None:
+            self._tidy()
+        return self._tables.table(exchange.vhost.tenant, charge.span)
+
+    def _tidy(self) -> None:
+        self._tables.tidy(_now())
+        self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
 
 
 def _now() -> int:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from smartgw.admission.sharing import may_have_more
+from smartgw.admission.sharing import FairShare
 from smartgw.http_client import GivenAddresses
 from smartgw.plugins.forward_auth import UNAVAILABLE, AskService
 from smartgw.rules.routed import PluginAnswer
@@ -25,7 +25,7 @@ _MAX_ASKED: Final = 2_000
 _MAX_SERVICES: Final = 64
 """Services whose connections are kept while nobody asks them."""
 _MAX_CONNECTIONS: Final = 50
-"""To one service."""
+"""Of one tenant to one service."""
 Then = Callable[[Exchange, object], None]
 _Service = tuple[bool, str, int, Networks | None, str]
 """Whether it speaks TLS, its host, its port, the networks that it may be in, and the tenant."""
@@ -37,7 +37,7 @@ class LoginServices:
     def __init__(self, dialler: Dialler) -> None:
         """`dialler` tells which addresses may be dialled."""
         self._dialler = dialler
-        self._asked: dict[str, int] = {}
+        self._asked = FairShare()
         self._tasks: set[asyncio.Task[None]] = set()
         self._sessions: dict[_Service, aiohttp.ClientSession] = {}
         self._busy: Counter[_Service] = Counter()
@@ -45,10 +45,10 @@ class LoginServices:
     def ask(self, exchange: Exchange, asked: AskService, then: Then) -> object:
         """Return None: `then` gets the result later. Return UNAVAILABLE if too many wait."""
         assert exchange.vhost is not None
-        app, waiting = exchange.vhost.app_id, self._asked
-        if not may_have_more(_MAX_ASKED, sum(waiting.values()), waiting.get(app, 0)):
+        app = exchange.vhost.app_id
+        if not self._asked.allows(_MAX_ASKED, exchange.tenant, app):
             return UNAVAILABLE
-        waiting[app] = waiting.get(app, 0) + 1
+        self._asked.add(exchange.tenant, app)
         self._start(self._run(exchange, asked, then, app))
         return None
 
@@ -76,9 +76,7 @@ class LoginServices:
             # aiohttp keeps it in a cycle, and by this frame the client's connection too.
             error.__traceback__ = None
         finally:
-            self._asked[app] -= 1
-            if not self._asked[app]:
-                del self._asked[app]
+            self._asked.remove(exchange.tenant, app)
             self._release(service)
         then(exchange, result)
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _LOOK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
 _MAX_RAISING: Final = 1_000
-"""Apps whose exceptions are counted for one file."""
+"""Apps of one tenant whose exceptions are counted for one file."""
 _INTERPRETER: Final = Path(plugins.__file__).with_name("interpreter.py")
 
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
@@ -37,18 +37,29 @@ def command(file: Path, settings: "PluginsConfig") -> list[str]:
 class _File:
     """A file that exists. `version` changes with its content, `looked` is when it was read.
 
-    `circuit` counts the ends of its processes. `raising` counts exceptions by app, because the
+    `circuit` counts processes that do not start. `crashing` counts timeouts and crashes by the
+    tenant whose call was running, and `raising` counts exceptions by tenant and app, because the
     settings or the clients of one app can cause them.
     """
 
-    __slots__ = ("circuit", "looked", "process", "raising", "version")
+    __slots__ = ("circuit", "crashing", "looked", "process", "raising", "restarted", "version")
 
     def __init__(self, version: int) -> None:
         self.version = version
         self.looked = 0.0
+        self.restarted = float("-inf")
         self.circuit = Circuit()
-        self.raising: dict[str, Circuit] = {}
+        self.crashing: dict[str, Circuit] = {}
+        self.raising: dict[str, dict[str, Circuit]] = {}
         self.process: PythonProcess | None = None
+
+    def is_circuit_open(self, tenant: str, app_id: str, now: float) -> bool:
+        """Return whether an app's calls fail without being tried."""
+        crashing = self.crashing.get(tenant)
+        if self.circuit.is_open(now) or (crashing is not None and crashing.is_open(now)):
+            return True
+        raising = self.raising[tenant].get(app_id) if tenant in self.raising else None
+        return raising is not None and raising.is_open(now)
 
 
 class PythonFiles:
@@ -67,20 +78,17 @@ class PythonFiles:
         file = self._files.get(asked.file)
         if file is None or now - file.looked >= _LOOK_SECONDS:
             file = self._look(asked.file, now)
-        if file is None or file.circuit.is_open(now):
-            return FAILED
-        raising = file.raising.get(_app_of(exchange)) if file.raising else None
-        if raising is not None and raising.is_open(now):
+        if file is None or file.is_circuit_open(exchange.tenant, _app_of(exchange), now):
             return FAILED
         process = file.process
         if process is None:
             process = file.process = self._start(asked.file, file)
         elif process.hooks is not None and asked.hook not in process.hooks:
             return {}
-        elif not process.has_room(self._settings.waiting):
+        elif not process.has_room(self._settings.waiting, exchange.tenant, _app_of(exchange)):
             _log(logging.WARNING, asked.file, f"too many requests wait for {asked.file}")
             return FAILED
-        process.call((exchange, asked, then, asked.encode()))
+        process.call(Call(exchange, asked, then))
         return None
 
     def retire(self) -> None:
@@ -95,8 +103,7 @@ class PythonFiles:
         files, self._files = self._files, {}
         for file in files.values():
             if file.process is not None:
-                file.process.calls.clear()
-                file.process.queue.clear()
+                file.process.take_calls()
                 file.process.end()
 
     def _look(self, name: str, now: float) -> _File | None:
@@ -122,9 +129,9 @@ class PythonFiles:
     def _start(self, name: str, file: _File) -> PythonProcess:
         def on_result(call: Call, result: object) -> None:
             if isinstance(result, dict) and "failed" in result:
-                self._raised(name, file, _app_of(call[0]), result["failed"])
+                self._raised(name, file, call, result["failed"])
                 result = FAILED
-            call[2](call[0], result)
+            call.then(call.exchange, result)
 
         def on_end(process: PythonProcess) -> None:
             self._ended(name, file, process)
@@ -155,33 +162,39 @@ class PythonFiles:
         """Fail the call that a process was busy with. Another process gets the others."""
         if file.process is process:
             file.process = None
-        calls = [*process.calls, *process.queue]
-        process.calls.clear()
-        process.queue.clear()
+        calls = process.take_calls()
         if not calls:
             return
         ready = process.hooks is not None
-        self._failed(name, file, "took too long or ended" if ready else "does not start")
-        for place, (exchange, asked, then, _) in enumerate(calls):
-            result = self.call(exchange, asked, then) if ready and place else FAILED
+        if ready:
+            circuit = file.crashing.setdefault(calls[0].tenant, Circuit())
+            self._failed(name, file, circuit, "took too long or ended")
+        else:
+            self._failed(name, file, file.circuit, "does not start")
+        for place, call in enumerate(calls):
+            result = self.call(call.exchange, call.asked, call.then) if ready and place else FAILED
             if result is not None:
-                then(exchange, result)
+                call.then(call.exchange, result)
 
-    def _raised(self, name: str, file: _File, app_id: str, error: object) -> None:
+    def _raised(self, name: str, file: _File, call: Call, error: object) -> None:
         _log(logging.WARNING, name, f"the plugin {name} raised {error}")
-        if len(file.raising) >= _MAX_RAISING:
-            file.raising.clear()
-        if file.raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
+        app_id = call.app_id
+        raising = file.raising.setdefault(call.tenant, {})
+        if len(raising) >= _MAX_RAISING:
+            raising.clear()
+        if raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
             text = f"the plugin {name} keeps failing for {app_id} and is left alone"
             _log(logging.WARNING, f"{name} alone", f"{text} for {SECONDS:.0f} s")
-            if file.process is not None:
-                # Its state may be what is broken.
+            now = self._loop.time()
+            # Its state may be what is broken. Other apps wait for a restart, so restarts are rare.
+            if file.process is not None and now - file.restarted >= SECONDS:
+                file.restarted = now
                 process, file.process = file.process, None
                 process.retire()
 
-    def _failed(self, name: str, file: _File, what: str) -> None:
+    def _failed(self, name: str, file: _File, circuit: Circuit, what: str) -> None:
         _log(logging.WARNING, name, f"the plugin {name} {what}")
-        if file.circuit.failed(self._loop.time()):
+        if circuit.failed(self._loop.time()):
             logging.getLogger(__name__).warning(
                 "the plugin %s keeps failing and is left alone for %d s", name, SECONDS
             )

@@ -8,6 +8,7 @@ from typing import Final, cast
 
 from smartgw.plugins.python import CallPython
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.upstream.fair_queue import FairQueue
 
 _START_SECONDS: Final = 10.0
 _MAX_RESULT: Final = 1 << 20
@@ -15,8 +16,18 @@ _AHEAD: Final = 16
 """Calls that are sent before they can begin. Others stay here, since their clients may leave."""
 
 Then = Callable[[Exchange, object], None]
-Call = tuple[Exchange, CallPython, Then, bytes]
-"""The last is the line for the process."""
+
+
+class Call:
+    """A call of a plugin function. `line` is its encoding for the process."""
+
+    def __init__(self, exchange: Exchange, asked: CallPython, then: Then) -> None:
+        self.exchange = exchange
+        self.asked = asked
+        self.then = then
+        self.line = asked.encode()
+        self.tenant = exchange.tenant
+        self.app_id = "" if exchange.vhost is None else exchange.vhost.app_id
 
 
 class PythonProcess(asyncio.SubprocessProtocol):
@@ -24,7 +35,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
     Attributes:
         calls: those that were sent and have no result. The process works on the first one.
-        queue: those that were not sent yet.
+        queue: those that were not sent yet. Tenants and their apps take turns.
         hooks: the functions that the file has, None until the process is ready.
         retired: it ends after its last call.
     """
@@ -42,7 +53,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         # The process itself stops a call that takes too long. It is killed if it cannot.
         self._patience = 2 * timeout
         self.calls: deque[Call] = deque()
-        self.queue: deque[Call] = deque()
+        self.queue: FairQueue[Call] = FairQueue()
         self.hooks: list[str] | None = None
         self.retired = False
         self._on_result = on_result
@@ -56,14 +67,30 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
     def call(self, call: Call) -> None:
         """Send a call, as soon as the process is ready."""
-        self.queue.append(call)
+        self.queue.add(call)
         self._send_soon()
 
-    def has_room(self, most: int) -> bool:
-        """Return whether fewer calls than `most` wait. Those whose clients have left do not."""
-        if len(self.calls) + len(self.queue) >= most:
-            self.queue = deque([call for call in self.queue if not call[0].over])
-        return len(self.calls) + len(self.queue) < most
+    def has_room(self, limit: int, tenant: str, app_id: str) -> bool:
+        """Return whether another call may wait. Calls whose clients have left do not count."""
+        if self._fits(limit, tenant, app_id):
+            return True
+        for call in [call for call in self.queue if call.exchange.over]:
+            self.queue.discard(call)
+        return self._fits(limit, tenant, app_id)
+
+    def _fits(self, limit: int, tenant: str, app_id: str) -> bool:
+        free = limit - len(self.calls) - len(self.queue)
+        if not tenant:
+            return free > 0
+        # The queue is small, so every tenant may have one call in it whatever the others hold.
+        return self.queue.share.usage(tenant, app_id) < max(1, free)
+
+    def take_calls(self) -> list[Call]:
+        """Remove and return all calls without a result, starting with the one in progress."""
+        calls = [*self.calls, *self.queue]
+        self.calls.clear()
+        self.queue = FairQueue()
+        return calls
 
     def end(self) -> None:
         """Kill the process."""
@@ -93,12 +120,13 @@ class PythonProcess(asyncio.SubprocessProtocol):
             return
         lines = []
         while self.queue and len(self.calls) < _AHEAD:
-            call = self.queue.popleft()
-            if not call[0].over:
+            call = self.queue.peek()
+            self.queue.take(call)
+            if not call.exchange.over:
                 if not self.calls:
                     self._await_next()
                 self.calls.append(call)
-                lines.append(call[3])
+                lines.append(call.line)
         if lines:
             stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(0))
             stdin.write(b"\n".join([*lines, b""]))
@@ -158,9 +186,8 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
     def _ready(self, hooks: list[str]) -> None:
         self.hooks = hooks
-        queue, self.queue = self.queue, deque()
-        for call in queue:
-            if call[1].hook in hooks:
+        for call in self.take_calls():
+            if call.asked.hook in hooks:
                 self.call(call)
             else:
                 self._on_result(call, {})

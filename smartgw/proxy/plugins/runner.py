@@ -75,6 +75,7 @@ class PluginRunner:
 
     async def stop(self) -> None:
         """Give up all that plugins have asked for."""
+        self._limits.stop()
         if self._passwords is not None:
             self._passwords.stop()
         if self._files is not None:

@@ -1,10 +1,12 @@
-"""Shares the connections of a host or gateway among apps, which take turns.
+"""A round-robin queue over tenants and their apps, and the shares of a connection pool.
 
-A slow app cannot hold all connections.
+A slow app or tenant cannot hold all connections of a host or gateway.
 """
 
 from collections.abc import Iterator
 from typing import Generic, Protocol, TypeVar
+
+from smartgw.admission.sharing import FairShare
 
 _MOST_OF_FREE = 16
 """An app may hold up to 16 times as many connections as are free (dynamic thresholds, Choudhury and
@@ -12,7 +14,11 @@ Hahne, 1998). So one app alone gets nearly all, and the next one still finds som
 
 
 class Waiting(Protocol):
-    """A request that waits for a connection."""
+    """A request that waits for a connection or another resource."""
+
+    @property
+    def tenant(self) -> str:
+        """See `Exchange.tenant`."""
 
     @property
     def app_id(self) -> str:
@@ -26,42 +32,49 @@ W = TypeVar("W", bound=Waiting)
 class Shares(Generic[C]):
     """The number of connections that each app holds. Only connections above half of the pool count.
 
-    `apps` maps connections to apps.
+    `apps` maps connections to their tenant and app.
     """
 
     __slots__ = ("_held", "apps")
 
     def __init__(self) -> None:
-        self.apps: dict[C, str] = {}
-        self._held: dict[str, int] = {}
+        self.apps: dict[C, tuple[str, str]] = {}
+        self._held = FairShare()
 
-    def lend(self, connection: C, app_id: str) -> None:
+    def lend(self, connection: C, tenant: str, app_id: str) -> None:
         """Count a connection that an app gets."""
-        self.apps[connection] = app_id
-        self._held[app_id] = self._held.get(app_id, 0) + 1
+        self.apps[connection] = tenant, app_id
+        self._held.add(tenant, app_id)
 
     def take_back(self, connection: C) -> None:
         """Stop counting a connection."""
-        app_id = self.apps.pop(connection, None)
-        if app_id is not None:
-            self._held[app_id] -= 1
-            if not self._held[app_id]:
-                del self._held[app_id]
+        holder = self.apps.pop(connection, None)
+        if holder is not None:
+            self._held.remove(holder[0], holder[1])
 
-    def may_have_one(self, app_id: str, free: int) -> bool:
+    def has_room_for(self, tenant: str, free: int) -> bool:
+        """Return whether any app of a tenant may have one of the `free` connections."""
+        return self._held.of_tenant(tenant) < _MOST_OF_FREE * free
+
+    def may_have_one(self, tenant: str, app_id: str, free: int) -> bool:
         """Return whether an app may have one of the `free` connections."""
-        return self._held.get(app_id, 0) < _MOST_OF_FREE * free
+        return self._held.usage(tenant, app_id) < _MOST_OF_FREE * free
 
 
 class FairQueue(Generic[W]):
-    """The requests that wait for a connection, grouped by app."""
+    """Waiting requests. Tenants take turns, and so do the apps of each tenant.
 
-    __slots__ = ("_by_app", "_failures")
+    Attributes:
+        share: counts the waiting requests by tenant and app.
+    """
+
+    __slots__ = ("_by_tenant", "_failures", "share")
 
     def __init__(self) -> None:
+        self.share = FairShare()
         self._failures: dict[W, int] = {}
-        # In the order of their turns; none of the parts is empty.
-        self._by_app: dict[str, dict[W, None]] = {}
+        # Tenants and apps are in the order of their turns. No level is empty.
+        self._by_tenant: dict[str, dict[str, dict[W, None]]] = {}
 
     def __len__(self) -> int:
         return len(self._failures)
@@ -71,8 +84,10 @@ class FairQueue(Generic[W]):
 
     def add(self, one: W) -> None:
         """Add a request."""
+        if one not in self._failures:
+            self.share.add(one.tenant, one.app_id)
         self._failures[one] = 0
-        self._by_app.setdefault(one.app_id, {})[one] = None
+        self._by_tenant.setdefault(one.tenant, {}).setdefault(one.app_id, {})[one] = None
 
     def count_failure(self, one: W) -> int:
         """Count a failure to connect for a request. Return the number so far."""
@@ -82,25 +97,40 @@ class FairQueue(Generic[W]):
     def discard(self, one: W) -> None:
         """Remove a request. Unknown requests are ignored."""
         if self._failures.pop(one, None) is not None:
-            mine = self._by_app[one.app_id]
-            del mine[one]
-            if not mine:
-                del self._by_app[one.app_id]
+            self.share.remove(one.tenant, one.app_id)
+            apps = self._by_tenant[one.tenant]
+            requests = apps[one.app_id]
+            del requests[one]
+            if not requests:
+                del apps[one.app_id]
+                if not apps:
+                    del self._by_tenant[one.tenant]
 
     def first(self, shares: Shares[C], free: int) -> W | None:
         """Return the next request that may have a free connection, or None.
 
-        The search is short, because an app that it skips holds many connections.
+        The search is short, because every tenant or app that it skips holds connections.
         """
-        if free > 0:
-            for app_id, mine in self._by_app.items():
-                if shares.may_have_one(app_id, free):
-                    return next(iter(mine))
+        for tenant, apps in self._by_tenant.items():
+            if free <= 0:
+                break
+            if shares.has_room_for(tenant, free):
+                for app_id, requests in apps.items():
+                    if shares.may_have_one(tenant, app_id, free):
+                        return next(iter(requests))
         return None
 
     def take(self, one: W) -> None:
-        """Remove a request that got a connection, and move its app to the end."""
+        """Remove a request that was served, and move its tenant and its app to the end."""
         self.discard(one)
-        mine = self._by_app.pop(one.app_id, None)
-        if mine is not None:
-            self._by_app[one.app_id] = mine
+        apps = self._by_tenant.pop(one.tenant, None)
+        if apps is not None:
+            self._by_tenant[one.tenant] = apps
+            requests = apps.pop(one.app_id, None)
+            if requests is not None:
+                apps[one.app_id] = requests
+
+    def peek(self) -> W:
+        """Return the request whose turn it is. The queue must not be empty."""
+        apps = next(iter(self._by_tenant.values()))
+        return next(iter(next(iter(apps.values()))))

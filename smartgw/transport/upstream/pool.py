@@ -102,13 +102,13 @@ class PoolEndpoint(ConnectionOwner):
         """Return an idle connection for this exchange, or None."""
         idle = self.idle
         crowded = 2 * (len(self.connections) - len(idle)) >= self.pool.limit
-        if crowded and not self.shares.may_have_one(exchange.app_id, self.free):
+        if crowded and not self.shares.may_have_one(exchange.tenant, exchange.app_id, self.free):
             return None
         while idle:
             connection = idle.pop()
             if connection.alive(exchange.request.method, now):
                 if crowded:
-                    self.shares.lend(connection, exchange.app_id)
+                    self.shares.lend(connection, exchange.tenant, exchange.app_id)
                 return connection
         return None
 

@@ -27,6 +27,7 @@ class Waiting:
     """A request, which is the connection that it gets as well."""
 
     def __init__(self, app_id: str) -> None:
+        self.tenant = app_id.rpartition("/")[0]
         self.app_id = app_id
 
 
@@ -64,7 +65,7 @@ class Pool:
         if one is not None:
             self.queue.take(one)
             if 2 * len(self.lent) >= self.places:
-                self.shares.lend(one, one.app_id)
+                self.shares.lend(one, one.tenant, one.app_id)
             self.lent.append(one)
 
 
@@ -94,6 +95,28 @@ def test_apps_take_turns() -> None:
         served += holder
         pool.answer(holder)
     assert served == "aabcababaa"
+
+
+def test_tenants_take_turns() -> None:
+    """3.7: more apps give a tenant no more turns."""
+    pool = Pool(1)
+    for app in [*(f"a/{number}" for number in range(6)), "b/0", "b/0"]:
+        pool.ask(app)
+    served = ""
+    while pool.lent:
+        served += pool.lent[0].tenant
+        pool.answer(pool.lent[0].app_id)
+    assert served == "aababaaa"
+
+
+def test_a_tenant_with_many_apps_leaves_connections() -> None:
+    """3.7: another tenant is served at once."""
+    pool = Pool(512)
+    for number in range(2_000):
+        pool.ask(f"noisy/{number}")
+    for _ in range(5):
+        pool.ask("quiet/shop")
+    assert pool.held["quiet/shop"] == 5
 
 
 @given(st.integers(1, 60), st.lists(st.sampled_from("abcABC"), max_size=300))

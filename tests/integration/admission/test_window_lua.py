@@ -68,7 +68,7 @@ def test_one_batch_is_many_checks(script: Script) -> None:
     """R13: checks of one batch are decided one after the other: 100 left, 200 at once, 100 pass."""
     checks: list[Check] = [("batch", 600, MINUTE.length, 500, 0)]
     script.ask(script.command(checks, START))
-    batch = words([([("batch", 600, MINUTE.length, 1, 0)], nobody, None, 0.0)] * 200)
+    batch = words([([("batch", 600, MINUTE.length, 1, 0)], nobody, None, 0.0, "")] * 200)
     command = pack(["EVALSHA", script.digest, *batch[2:], START + 1])
     ((_, *answer),) = script.ask(command)
     assert answer[::3].count(0) == 100
@@ -140,7 +140,7 @@ def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> N
         names = (
             f"sg1:{{eu-1}}:app shop 10.1.{n >> 8}.{n & 255}" for n in range(first, first + 200)
         )
-        batch = words([([(name, 600, span, 1, 0)], nobody, None, 0.0) for name in names])
+        batch = words([([(name, 600, span, 1, 0)], nobody, None, 0.0, "") for name in names])
         script.ask(pack(["EVALSHA", script.digest, *batch[2:], START]))
     assert memory() - before < count * 250
     wait_until(lambda: script.ask(pack(["DBSIZE"])) == [0])

@@ -252,6 +252,7 @@ class Connecting(Pools):
 class Waiting:
     """What connections need to know of an exchange."""
 
+    tenant = ""
     app_id, request = "app", SimpleNamespace(method=b"GET", length=0)
     request_done = True
     upstream = None

@@ -15,6 +15,7 @@ from tests.support.servers import free_port
 class Asking:
     """What `LoginServices` needs of an exchange."""
 
+    tenant = ""
     vhost = SimpleNamespace(app_id="shop")
 
 

@@ -38,6 +38,7 @@ SETTINGS = {
 class Waiting:
     """A request: `connection` is the one that it gets."""
 
+    tenant = ""
     app_id, request = "app", SimpleNamespace(method=b"POST")
 
     def __init__(self) -> None:

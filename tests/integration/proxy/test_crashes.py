@@ -220,7 +220,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
             await client.over.wait()
     assert [client.status for client in last] == [200] * 5
     path = rig.traffic._proxy
-    assert (path.counters.in_flight, path.filters._by_app) == (0, {})
+    assert (path.counters.in_flight, path.filters._in_flight.total) == (0, 0)
     assert all(c.exchange.link is None or not c.exchange.link.outstanding for c in clients)
 
 

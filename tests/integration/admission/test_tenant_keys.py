@@ -1,0 +1,84 @@
+"""Each tenant has a quota of keys in Redis, over all processes (contract 6.7)."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from smartgw.admission.budgets import BUCKET_SPAN, DAY_SPAN
+from smartgw.admission.shared_counters import BROKEN, words
+from smartgw.admission.span import SECOND
+from smartgw.admission.store_connection import pack
+from smartgw.admission.window import DAY
+from tests.support.lua_limiter import START, Script, nobody
+from tests.support.servers import Valkey
+from tests.support.shared_counters import MINUTE, asking, at
+
+QUOTA = 10
+
+
+@pytest.fixture
+def server() -> Iterator[Valkey]:
+    with Valkey() as server:
+        yield server
+
+
+@pytest.fixture
+def script(server: Valkey) -> Iterator[Script]:
+    with closing(Script(server)) as script:
+        yield script
+
+
+def charge(script: Script, tenant: str, caller: int, span: int, now: int) -> int:
+    check = f"{tenant} {caller}", 1_000, span, 1, 0
+    batch = words([([check], nobody, None, 0.0, tenant)])
+    command = ["EVALSHA", script.digest, *batch[2:], "keys ", QUOTA, tenant, now]
+    return int(script.ask(pack(command))[0][1])
+
+
+@pytest.mark.parametrize("span", [MINUTE, 60 * MINUTE, BUCKET_SPAN, DAY_SPAN])
+def test_keys_count_once_and_until_they_have_expired(script: Script, span: int) -> None:
+    step = {BUCKET_SPAN: MINUTE, DAY_SPAN: DAY}.get(span, span)
+    for period in range(5):
+        now = START + period * step
+        assert {charge(script, "noisy", caller, span, now) for caller in range(QUOTA)} == {0}
+        assert charge(script, "noisy", 99, span, now) == BROKEN
+        assert charge(script, "quiet", period, span, now) == 0
+    later = START + 9 * step
+    waits = [charge(script, "noisy", 100 + caller, span, later) for caller in range(QUOTA + 1)]
+    assert waits == [0] * QUOTA + [BROKEN]
+
+
+def test_all_window_lengths_share_one_quota(script: Script) -> None:
+    waits = [charge(script, "noisy", n, (60 + 100 * n) * SECOND, START) for n in range(30)]
+    assert waits.count(0) == QUOTA
+
+
+async def test_the_quota_holds_across_processes(server: Valkey) -> None:
+    async with asking(at(server)) as first, asking(at(server)) as second:
+        waits: dict[str, list[int]] = {"noisy": [], "quiet": [], "": []}
+        for number, asker in enumerate((first, second)):
+            asker.shared._tenant_keys = QUOTA
+            for caller in range(30):
+                for tenant in waits if caller < 5 else ("noisy", ""):
+                    check = asker.check(f"{tenant} {number} {caller}")
+                    assert asker.shared.ask([check], record, waits[tenant], tenant)
+            asker.ask("last")
+            await asker.answers(1)
+            assert asker.up
+    assert waits == {"noisy": [0] * QUOTA + [BROKEN] * 50, "quiet": [0] * 10, "": [0] * 60}
+
+
+async def test_one_tenant_cannot_fill_the_queue(server: Valkey) -> None:
+    async with asking(at(server)) as asker:
+        checks = [asker.check("key")]
+        queued = [asker.shared.ask(checks, nobody, None, "noisy") for _ in range(9_000)]
+        assert not queued[-1]
+        assert asker.shared.ask(checks, nobody, None, "quiet")
+        asker.ask("last")
+        await asker.answers(1)
+        assert asker.shared.ask(checks, nobody, None, "noisy")
+
+
+def record(waits: list[int], wait: int, results: object) -> None:
+    waits.append(wait)
