@@ -29,6 +29,7 @@ from smartgw.api.tenant_admission import TenantAdmission
 from smartgw.callers.rights import Right
 from smartgw.callers.tokens import Caller, Role
 from smartgw.state.durable import DurableState, StateUnavailable
+from smartgw.state.tenants.suspension import suspension_message
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BODY: Final = 64 << 10
@@ -276,6 +277,8 @@ class AccessGuard:
     async def authorise(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the rights of a caller do not cover an operation."""
         rights, about = caller.rights, operation.concerns
+        if operation.writes and rights.tenants:
+            self._refuse_if_suspended(rights.tenants)
         if about is None or (operation.dry_runs and Right.READ in rights.may):
             return
         if rights.tenants is None or about is About.PLATFORM:
@@ -290,6 +293,12 @@ class AccessGuard:
             if durable is None or not rights.sees(durable.desired.tenant_of(app_id)):
                 raise unknown("app", app_id)
             need(rights, operation.needs)
+
+    def _refuse_if_suspended(self, tenants: frozenset[str]) -> None:
+        """Refuse a write before any work is done. The store checks tokens with active tenants."""
+        durable = self._durable()
+        if durable is not None and all(map(durable.desired.is_tenant_suspended, tenants)):
+            raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
 
     @contextlib.asynccontextmanager
     async def within_quotas(

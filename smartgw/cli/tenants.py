@@ -10,7 +10,7 @@ from smartgw.cli.layout import listing, tell
 from smartgw.cli.parser import argument, between
 from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS
 
-HELP = "show and set the quotas and entitlements of tenants"
+HELP = "show and set the quotas of tenants; suspend and resume them"
 EXAMPLES = f"""\
 An app names its tenant: smartgw apps set shop --tenant acme. A tenant without a record has the
 default quotas. A lower limit applies to what is written next. A tenant's own token gets hostnames
@@ -22,6 +22,7 @@ examples:
   smartgw tenants set acme --networks 10.20.0.0/16
   smartgw tenants set acme --quota checked_urls=500 --quota api_keys=default
   smartgw tenants quotas acme
+  smartgw tenants suspend acme
   smartgw tenants
 """
 ARGUMENTS = GATEWAY
@@ -48,9 +49,11 @@ def run(args: argparse.Namespace) -> int:
     before = {} if read.status == 404 else done(read)
     wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
     wanted["networks"] = wanted["networks"] or []
-    quotas = {**before.get("quotas", {}), **dict(args.quota or ())}
+    quotas = {**before.get("quotas", {}), **dict(getattr(args, "quota", None) or ())}
     wanted["apps"] = quotas.pop("apps", wanted["apps"])
     wanted["quotas"] = {name: limit for name, limit in quotas.items() if limit is not None}
+    if args.action != "set":
+        wanted["suspended"] = args.action == "suspend"
     condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
     found = done(ask_any([where], "PUT", path, wanted, condition)[1], (200, 201))
     tell(found, _table([found]), as_json=args.json)
@@ -60,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
-            one["tenant"],
+            one["tenant"] + (" (suspended)" if one.get("suspended") else ""),
             "default" if one["apps"] is None else str(one["apps"]),
             *(_shown(one[name]) for name in _MEMBERS[1:]),
             ", ".join(f"{name}={limit}" for name, limit in one["quotas"].items()) or "default",
@@ -144,5 +147,7 @@ ACTIONS = {
             **_KEPT,
         ),
     ),
+    "suspend": action("stop serving all apps of a tenant, and refuse its writes", _TENANT),
+    "resume": action("undo the suspension of a tenant", _TENANT),
     "remove": action("delete the record of a tenant that has no apps", _TENANT),
 }

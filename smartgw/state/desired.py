@@ -18,7 +18,7 @@ from smartgw.callers.key_records import key_key
 from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
-from smartgw.routing.policy import UNREADABLE_POLICY
+from smartgw.routing.policy import UNREADABLE_POLICY, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key
 from smartgw.state.records import (
@@ -285,6 +285,10 @@ class Desired:
         app = self.app(app_id)
         return None if app is None else app.belongs_to
 
+    def is_tenant_suspended(self, tenant: str) -> bool:
+        """Return whether the operator has suspended a tenant (contract 16.16)."""
+        return _is_suspended_tenant(self.record(tenant_key(tenant)))
+
     def stored(self, key: str) -> Stored | None:
         """Return the record in force under a key (`records.app_key`, `records.enrolment_key`), or
         None.
@@ -380,6 +384,8 @@ class Desired:
         rules, tenant = self.rules(app_id), app.tenant or ""
         secrets = self.secrets(app_id) if rules else ()
         policy = app.policy
+        if self.is_tenant_suspended(app.belongs_to):
+            policy = replace(policy, state=AppState.SUSPENDED)
         if rules and app.belongs_to != DEFAULT_TENANT:
             granted = _networks_in(self.record(tenant_key(tenant)))
             policy = replace(policy, networks=tuple(map(ip_network, granted)))
@@ -477,7 +483,7 @@ class Draft:
         self._keys: set[str] = set()
         self._rollouts = base.rollouts
         self._secrets: set[str] = set()
-        self._regranted: set[str] = set()  # keys of the tenants whose networks changed
+        self._changed_tenants: set[str] = set()  # keys of those whose apps are served differently
         self._written: dict[int, list[str]] = {}
         self.revision, self.lift = base.revision, base.lift
 
@@ -546,12 +552,12 @@ class Draft:
         )
         if self._secrets:
             self._apps.update(desired.using(self._secrets))
-        if self._regranted:
-            # O(n), but only the operator can change a tenant's networks.
+        if self._changed_tenants:
+            # O(n), but only the operator can suspend a tenant or change its networks.
             self._apps.update(
-                head.app_id
-                for head in desired.all_of(RulesHead)
-                if tenant_key(desired.tenant_of(head.app_id) or "") in self._regranted
+                app.app_id
+                for app in desired.all_of(App)
+                if tenant_key(app.belongs_to) in self._changed_tenants
             )
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
@@ -592,7 +598,9 @@ class Draft:
                 self._apps.add(app_id)
         before, after = _record(old), _record(new)
         if _networks_in(before) != _networks_in(after):
-            self._regranted.add(key)
+            self._changed_tenants.add(key)
+        if _is_suspended_tenant(before) != _is_suspended_tenant(after):
+            self._changed_tenants.add(key)
         if _is_listed(after):
             self._listed.put(key, None)
         else:
@@ -648,6 +656,10 @@ class Draft:
     def _seniority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
+
+
+def _is_suspended_tenant(record: Record | None) -> bool:
+    return isinstance(record, Tenant) and record.suspended
 
 
 def _networks_in(record: Record | None) -> tuple[str, ...]:

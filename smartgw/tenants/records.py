@@ -38,6 +38,7 @@ class Tenant:
         hostnames: the number of hostnames that each app has without a proof.
         networks: the networks that its URLs may reach in addition to public addresses.
         quotas: the limits that replace the defaults of other quotas, sorted by name.
+        suspended: none of its apps is served, and its tokens cannot write.
     """
 
     tenant: str
@@ -47,6 +48,7 @@ class Tenant:
     hostnames: int | None = None
     networks: tuple[str, ...] = ()
     quotas: tuple[tuple[Quota, int], ...] = ()
+    suspended: bool = False
 
     @property
     def key(self) -> str:
@@ -136,8 +138,10 @@ def gateway_key(gateway: str) -> str:
 
 def read_tenant(members: Mapping[str, Any]) -> Tenant:
     """Parse the stored members of a tenant. Raises ValueError."""
-    members = {"networks": [], "quotas": {}, **members}
+    members = {"networks": [], "quotas": {}, "suspended": False, **members}
     _check_members(members, Tenant)
+    if not isinstance(members["suspended"], bool):
+        raise ValueError("suspended: must be true or false")
     apps, routes, hostnames = (
         None if members[name] is None else _number(members, name, BOUNDS)
         for name in ("apps", "routes", "hostnames")
@@ -151,6 +155,7 @@ def read_tenant(members: Mapping[str, Any]) -> Tenant:
         hostnames=hostnames,
         networks=read_networks(members["networks"]),
         quotas=read_quotas(members["quotas"]),
+        suspended=members["suspended"],
     )
 
 
@@ -191,6 +196,8 @@ def tenant_members(tenant: Tenant) -> dict[str, Any]:
     members = asdict(tenant)
     if not tenant.networks:
         del members["networks"]
+    if not tenant.suspended:
+        del members["suspended"]
     if quotas := members.pop("quotas"):
         members["quotas"] = dict(quotas)
     return members

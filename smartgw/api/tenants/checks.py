@@ -8,6 +8,7 @@ from smartgw.rollouts.writes import pending_changes
 from smartgw.state.durable import ChangeCheck
 from smartgw.state.tenants.entitlements import Entitlements
 from smartgw.state.tenants.ownership import note_tenants
+from smartgw.state.tenants.suspension import check_tenant_suspension
 from smartgw.trust import Trust
 from smartgw_hosts.registry.records import HostRecord
 
@@ -23,4 +24,9 @@ def tenant_checks(
         for enrolment in () if trust is None else trust.current:
             yield from enrolment.exact_apps
 
-    return SelfService(hosted, has_file).check, Entitlements(pending_changes).check, note_tenants
+    return (
+        check_tenant_suspension,
+        SelfService(hosted, has_file).check,
+        Entitlements(pending_changes).check,
+        note_tenants,
+    )

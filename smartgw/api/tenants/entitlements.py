@@ -1,22 +1,23 @@
 """The API's operations on the records of tenants (contract 16.16)."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from smartgw.api.answers import parameter
+from smartgw.api.answers import BadBody, parameter
 from smartgw.api.audit import Audit
 from smartgw.api.forms.base import Model, Page, StoredObject, StoredPage, judged
 from smartgw.api.models import Error
 from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import DurableSource, Records, etag_of, no_state, unavailable, updated_at
 from smartgw.api.tenant_admission import TenantAdmission
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.plugins.catalogue import PLUGINS
 from smartgw.rollouts.writes import count_rollouts, pending_changes
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.records import RecordKind
+from smartgw.state.records import Record, RecordKind
 from smartgw.state.tenants.entitlements import tenant_in
 from smartgw.state.tenants.usage import Ledger
 from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
@@ -76,6 +77,12 @@ class TenantWrite(Model):
         default={},
         examples=[{"checked_urls": 500}],
         description="Limits that replace the default quotas, by name.",
+    )
+    suspended: bool | None = Field(
+        default=None,
+        examples=[False],
+        description="The apps of a suspended tenant answer 503 `app_suspended`, and its tokens "
+        "cannot write. If this is omitted or null, the current value is kept.",
     )
 
 
@@ -229,7 +236,17 @@ class TenantsApi:
             networks=read_networks(wanted.networks),
             quotas=read_quotas(wanted.quotas),
         )
-        return await self._records.put(call, tenant, {"tenant": tenant.tenant})
+        if wanted.suspended and tenant.tenant == DEFAULT_TENANT:
+            fix = "suspend its apps one by one"
+            raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+
+        def make(current: Record | None) -> Tenant:
+            suspended = wanted.suspended
+            if suspended is None:
+                suspended = isinstance(current, Tenant) and current.suspended
+            return replace(tenant, suspended=suspended)
+
+        return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
 
     async def _delete(self, call: Call) -> Reply:
         name = _name(call)
