@@ -15,6 +15,7 @@ from smartgw.state.rule_records import RulesHead, rules_key
 from smartgw.state.tenants.usage import Ledger, tenants_touched
 from smartgw.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.tenants.records import Secret, Tenant, tenant_key
+from smartgw.tenants.secret_names import MAX_REVEALED_BYTES, secrets_in
 
 _SHOWN = 5
 
@@ -53,6 +54,7 @@ class Entitlements:
     def check(self, desired: Desired, change: StateChange) -> None:
         """Raise ChangeRefused unless each tenant may have what a change gives it."""
         ruled: set[str] = set()
+        grown: set[str] = set()
         for key, record in change.items():
             before = desired.record(key)
             if isinstance(record, App) and record.hostnames:
@@ -62,13 +64,18 @@ class Entitlements:
             if isinstance(record, RulesHead) or _brings_rules(desired, record):
                 assert isinstance(record, RulesHead | App)
                 ruled.add(record.app_id)
+            elif isinstance(record, Secret) and isinstance(before, Secret):
+                if record.size > before.size:
+                    grown.add(key)
             elif record is None and isinstance(before, Secret | Tenant):
                 self._check_unused(desired.after(change)[0], before)
         for name in sorted(tenants_touched(desired, change)):
             self._check_quotas(desired, change, tenant_in(desired, name))
-        after = desired.after(change)[0] if ruled else desired
+        after = desired.after(change)[0] if ruled or grown else desired
         for app_id in sorted(ruled):
             _check_rules(after, app_id)
+        for app_id in sorted(ruled.union(after.using(grown) if grown else ())):
+            _check_expansion(after, app_id)
 
     def _check_quotas(self, desired: Desired, change: StateChange, tenant: Tenant) -> None:
         if not (enforced := _enforced(tenant)):
@@ -131,6 +138,18 @@ def _brings_rules(desired: Desired, record: object) -> bool:
         and desired.tenant_of(record.app_id) != record.belongs_to
         and rules_key(record.app_id) in desired.records
     )
+
+
+def _check_expansion(desired: Desired, app_id: str) -> None:
+    """Refuse rules that no gateway would load, even where no quota applies or it was raised."""
+    sizes = {secret.name: secret.size for secret in desired.secrets(app_id)}
+    total = sum(sizes.get(name, 0) for name in secrets_in(desired.rules(app_id)))
+    if total > MAX_REVEALED_BYTES:
+        message = (
+            f"The secrets in the {subject_of(rules_key(app_id))} would expand to {total:,} bytes, "
+            f"but the maximum is {MAX_REVEALED_BYTES:,}. Use fewer or shorter secrets."
+        )
+        raise ChangeRefused("secrets_too_large", message)
 
 
 def _check_rules(desired: Desired, app_id: str) -> None:

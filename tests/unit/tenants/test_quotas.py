@@ -18,7 +18,7 @@ from smartgw.callers.rights import UNBOUNDED, ServiceRights
 from smartgw.domains.life import ClaimState
 from smartgw.state.desired import Desired
 from smartgw.state.domain_records import DomainClaim
-from smartgw.state.durable import AUTHORSHIP, Authorship
+from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused
 from smartgw.state.records import Record, decode, encode, key_of, register
 from smartgw.state.rule_records import RulesHead
 from smartgw.state.tenant_queue import TenantQueue
@@ -257,3 +257,12 @@ def test_tenants_take_turns_and_the_platform_goes_first() -> None:
 
     asyncio.run(main())
     assert order == ["a", None, "b", "a", "b", "a"]
+
+
+def test_no_quota_allows_more_expansion_than_gateways_load() -> None:
+    state = [app(), tenant(app_secret_bytes=1 << 30)]
+    assert exceeded([*state, secret(8_192)], [referencing(128)]) is None
+    with pytest.raises(ChangeRefused, match="would expand to 1,056,768 bytes"):
+        exceeded([*state, secret(8_192)], [referencing(129)])
+    with pytest.raises(ChangeRefused, match="would expand to 1,056,768 bytes"):
+        exceeded([*state, secret(1), referencing(129)], [secret(8_192)])
