@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.problems.report import GatewayReport, ReportedRefusal
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.durable import ChangeRefused
+from smartgw.state.durable import ChangeRefused, authorship
 from smartgw.state.records import form_of, kind_of, subject_of
 from smartgw.state.tenants.ownership import tenants_of
 
@@ -76,7 +76,8 @@ def answers_to(
 def check_readable(desired: Desired, change: StateChange, reports: Reports) -> None:
     """Raise ChangeRefused if a gateway that reports is too old to read a record of a change.
 
-    A record that it cannot read already may change, so that a key can always be revoked.
+    A record that it cannot read already may change, so that a key can always be revoked. A
+    tenant may run a remote gateway, so its report holds up only the writes of tenants.
     """
     needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
     for key, record in change.items():
@@ -85,6 +86,9 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
             if form > max(FIRST_FORMS.get(kind, 0), 0 if before is None else form_of(before)):
                 needed.setdefault((kind, form, tenants_of(desired, record)), key)
     reporting = [report for report, current in reports if current] if needed else []
+    author = authorship()
+    if author is None or author.rights.sees(None):
+        reporting = [report for report in reporting if not report.tenants]
     for (kind, form, tenants), key in needed.items():
         # A gateway apart can hold up its own tenants only.
         getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.errors import Reason
-from smartgw.field_names import ours_in_requests, ours_in_responses
-from smartgw.plugins.headers import change_lines
+from smartgw.field_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
+from smartgw.plugins.headers import FieldChanges, change_request
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.document import UpstreamUrl
 from smartgw.rules.form import shown
@@ -93,11 +93,11 @@ class ForwardAuthPlugin(Plugin):
         # The service would judge `/public/../admin` by its beginning. Routes refuse it (15.7).
         if routed.found is None and may_have_dots(request.target.partition(b"?")[0]):
             return PluginRefusal(Reason.AMBIGUOUS_PATH)
-        lines = [
-            line
-            for line in request.lines
-            if name_as_read(line[: line.index(b":")]) not in _NOT_SENT
-        ]
+        lines = request.lines
+        if self.of_platform and routed.withheld is not None:
+            names = frozenset(LINE_NAMES[line] for line in routed.withheld)
+            lines = without_names(lines, (names,)) + routed.withheld
+        lines = without_names(lines, (_NOT_SENT,))
         lines += [line for line in exchange.forwarding if not line.startswith(b"Via:")]
         lines.append(b"Via: 1.1 " + _NAME)
         lines.append(b"X-Forwarded-Method: " + request.method)
@@ -117,13 +117,8 @@ class ForwardAuthPlugin(Plugin):
             ]
             return PluginAnswer(result.status, tuple(lines), result.body)
         if self._fields:
-            kept = [
-                line
-                for line in exchange.request.lines
-                if name_as_read(line[: line.index(b":")]) not in self._fields
-            ]
             told = [line for name, line in named if name in self._fields]
-            change_lines(exchange, routed, kept + told)
+            change_request(exchange, routed, FieldChanges(self._fields, [], told))
         # A service renews its session so.
         routed.added += [line for name, line in named if name == b"set-cookie"]
         return None

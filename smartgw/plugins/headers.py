@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from smartgw.field_names import LINE_NAMES, ours_in_requests, ours_in_responses
+from smartgw.field_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm
 from smartgw.rules.form import RulesForm, shown
 from smartgw.rules.routed import PluginResponse, Routed
@@ -26,16 +26,16 @@ class FieldChanges:
         self, dropped: frozenset[bytes], defaults: list[tuple[bytes, bytes]], added: list[bytes]
     ) -> None:
         """`dropped` has names as apps read them, and so has `defaults` before each line."""
-        self._dropped = dropped
+        self.dropped = dropped
         self._defaults = defaults
         self._added = added
 
     def __bool__(self) -> bool:
-        return bool(self._dropped or self._defaults or self._added)
+        return bool(self.dropped or self._defaults or self._added)
 
     def apply(self, lines: list[bytes]) -> list[bytes]:
         """Return the changed field lines."""
-        names, dropped = LINE_NAMES, self._dropped
+        names, dropped = LINE_NAMES, self.dropped
         if dropped:
             lines = [line for line in lines if names[line] not in dropped]
         if self._defaults:
@@ -94,19 +94,33 @@ class HeadersPlugin(Plugin):
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         if self._request:
-            change_lines(exchange, routed, self._request.apply(exchange.request.lines))
+            change_request(exchange, routed, self._request)
         return None
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
     ) -> Ask | None:
-        response.lines = self._response.apply(response.lines)
+        change_response(routed, response, self._response)
         return None
 
 
-def change_lines(exchange: "Exchange", routed: Routed, lines: list[bytes]) -> None:
-    """Give the upstream these field lines. The log keeps those that the client sent."""
+def change_response(routed: Routed, response: PluginResponse, changes: FieldChanges) -> None:
+    """Apply changes to the headers of a response, and their removals to its trailers."""
+    response.lines = changes.apply(response.lines)
+    if changes.dropped:
+        routed.guarded_in_response = (*routed.guarded_in_response, changes.dropped)
+
+
+def change_request(exchange: "Exchange", routed: Routed, changes: FieldChanges) -> None:
+    """Apply changes to the headers of a request, and their removals to its trailers.
+
+    The log keeps the headers that the client sent.
+    """
+    if changes.dropped:
+        routed.guarded = (*routed.guarded, changes.dropped)
+        if exchange.trailers:  # the body ended while the request waited
+            exchange.trailers = without_names(exchange.trailers, (changes.dropped,))
     old = exchange.request
     if routed.received is None:
         routed.received = old
-    exchange.request = old.again(old.method, old.target, old.authority, lines)
+    exchange.request = old.again(old.method, old.target, old.authority, changes.apply(old.lines))

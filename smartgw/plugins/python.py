@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.errors import Reason
 from smartgw.field_names import ours_in_requests, ours_in_responses
-from smartgw.plugins.headers import FieldChanges, change_lines
+from smartgw.plugins.headers import FieldChanges, change_request, change_response
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, name_as_read
@@ -91,7 +91,7 @@ class PythonPlugin(Plugin):
                 routed.target = _target(result["target"])
             if result.get("changes"):
                 changes = _changes(result["changes"], ours_in_requests)
-                change_lines(exchange, routed, changes.apply(exchange.request.lines))
+                change_request(exchange, routed, changes)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             return self._failure(f"answers what cannot be: {error}")
         return None
@@ -113,7 +113,7 @@ class PythonPlugin(Plugin):
         try:
             if result.get("changes"):
                 changes = _changes(result["changes"], ours_in_responses)
-                response.lines = changes.apply(response.lines)
+                change_response(routed, response, changes)
             if result.get("body") is not None and response.reason is not None:
                 response.body = _bytes(result["body"])
         except (AttributeError, KeyError, TypeError, ValueError) as error:

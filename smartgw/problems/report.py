@@ -37,6 +37,8 @@ FORGOTTEN: Final = 3600.0
 MAX_BYTES: Final = 60_000
 """Below the `max_payload` of infra/nats/nats.conf, with the signature."""
 MAX_GATEWAYS: Final = 1000
+MAX_REMOTE_GATEWAYS: Final = 500
+"""Tenants register remote gateways, which must not crowd out the platform's gateways."""
 MAX_REFUSALS: Final = 32
 MAX_IDLE: Final = 100
 """Hosts that a report names whose ephemeral enrolments may end."""
@@ -119,7 +121,7 @@ class StateReport(Reported):
     wanted_version: Name
     last_good_version: Name | None = None
     lift: Count = 0
-    counts: Mapping[Name, int] = {}
+    counts: Mapping[Name, Count] = {}
     refused: Annotated[tuple[ReportedRefusal, ...], Field(max_length=MAX_REFUSALS)] = ()
 
     @property
@@ -184,7 +186,7 @@ class GatewayReport(Reported):
     gateway: Name
     cluster: Name
     version: Name
-    revision: int | None
+    revision: Count | None
     mode: Name
     leaving: bool
     dns: DnsReport | None = None
@@ -194,7 +196,7 @@ class GatewayReport(Reported):
     tunnelled: int = 0
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     bucket: Name | None = None
-    reads: Mapping[Name, int] | None = None
+    reads: Mapping[Name, Count] | None = None
     state: StateReport | None = None
     awaits: Count = 0
     rollouts: tuple[ReportedRollout, ...] = ()
@@ -331,7 +333,7 @@ class ReportBook:
         if report.leaving:
             self._heard.pop(key, None)
         elif before is None:
-            if len(self._heard) < MAX_GATEWAYS:
+            if self._has_room(report):
                 self._heard[key] = _Heard(report, now, revision or 0, now)
         else:
             before.report, before.at = report, now
@@ -344,6 +346,12 @@ class ReportBook:
             if late and not behind:
                 before.wanted, before.wanted_at = revision or 0, now
         return fresh and not report.leaving
+
+    def _has_room(self, report: GatewayReport) -> bool:
+        remote = sum(bool(one.report.tenants) for one in self._heard.values())
+        if report.tenants:
+            return remote < MAX_REMOTE_GATEWAYS
+        return len(self._heard) - remote < MAX_GATEWAYS
 
     def last(self, now: float) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway, and whether it is up to date."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.consumer import WRONG_KIND, CallerRefusal, Consumer, ConsumerKind, is_for
 from smartgw.callers.credentials import SUBPROTOCOL, ShownCredential, has_key, shown, without_keys
+from smartgw.callers.issued_tokens import IssuedTokens
 from smartgw.callers.keys import (
     DEFAULT_TENANT,
     PREFIX,
@@ -21,7 +22,9 @@ from smartgw.callers.keys import (
 from smartgw.callers.scopes import EVERYTHING, may_use
 from smartgw.callers.terms import AppTerms
 from smartgw.errors import Reason
+from smartgw.field_names import LINE_NAMES
 from smartgw.plugins import consumers
+from smartgw.routing.snapshot import VirtualHost
 from smartgw.rules.routed import Routed
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
@@ -75,12 +78,14 @@ class Authenticator:
         self._tokens: AppTokens | None = None
         self._cookies: frozenset[bytes] = frozenset()
         self._auth: AuthConfig | None = None
+        self._issued = IssuedTokens(())
         self.source: IssuerSource | None = None
         self.stale = False
 
     def configure(self, auth: "AuthConfig") -> None:
         """Apply settings to new requests."""
         self._auth = auth
+        self._issued = IssuedTokens([(one.issuer, one.audience) for one in auth.issuer])
         self._fields.clear()
         self._cookies = frozenset(one.cookie.encode() for one in _issuers(auth) if one.cookie)
         if self._tokens is not None:
@@ -114,6 +119,20 @@ class Authenticator:
             terms = _ANY
         found = self.identify(exchange, terms, self._then)
         return found if isinstance(found, FilterAction) else self._told(exchange, found)
+
+    def withhold(self, exchange: Exchange) -> None:
+        """Remove the credentials that remain in a request which a tenant will see (14.20)."""
+        request, routed = exchange.request, exchange.routed
+        lines = self._issued.removed(request.lines)
+        if lines is not request.lines:
+            exchange.request = headers.with_lines(request, lines)
+            if routed is not None:
+                names = {LINE_NAMES[line] for line in set(request.lines).difference(lines)}
+                routed.withheld = [line for line in request.lines if LINE_NAMES[line] in names]
+
+    def lines_for_routes(self, request: RequestHead, vhost: VirtualHost) -> list[bytes]:
+        """Return the header lines that the routes of an app may match on."""
+        return self._issued.redacted(request.lines) if reaches_tenant(vhost) else request.lines
 
     def identify(
         self, exchange: Exchange, terms: AppTerms, then: Then
@@ -279,6 +298,14 @@ class Authenticator:
 
     def _go_on(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
         self._handler.resume(exchange, self._told(exchange, refusal))
+
+
+def reaches_tenant(vhost: VirtualHost) -> bool:
+    """Return whether an app is a tenant's, or is a catalogue, whose hosts may be a tenant's."""
+    if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
+        return True
+    terms = vhost.policy.terms
+    return terms is not None and terms.catalogue is not None
 
 
 def _has_door(routed: Routed | None) -> bool:

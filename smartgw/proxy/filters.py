@@ -14,7 +14,7 @@ from smartgw.admission.sharing import FairShare, may_have_more
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.errors import Reason
 from smartgw.proxy import edge
-from smartgw.proxy.authenticator import Authenticator
+from smartgw.proxy.authenticator import Authenticator, reaches_tenant
 from smartgw.proxy.call_meter import CallMeter
 from smartgw.proxy.catalogues import Catalogues
 from smartgw.proxy.https import HttpsRules
@@ -342,7 +342,8 @@ class Filters:
             exchange.routed = Routed(None, plugins)
             return None
         request, sni = exchange.request, exchange.downstream.client_address.server_name
-        found = rules.find(request.method, exchange.hostname, sni, request.target, request.lines)
+        lines = self.callers.lines_for_routes(request, vhost)
+        found = rules.find(request.method, exchange.hostname, sni, request.target, lines)
         if isinstance(found, Missing):
             exchange.routed = Routed(None, plugins)
             exchange.routed.allow = found.allow
@@ -369,9 +370,12 @@ class Filters:
         assert exchange.vhost is not None
         terms = exchange.vhost.policy.terms
         plain = terms is None and exchange.mark is None and exchange.routed is None
-        if plain and headers.CREDENTIAL not in exchange.request.noted:
-            return None
-        return self.callers.settle(exchange, terms)
+        result: Reason | FilterAction | None = None
+        if not plain or headers.CREDENTIAL in exchange.request.noted:
+            result = self.callers.settle(exchange, terms)
+        if exchange.mark is None and reaches_tenant(exchange.vhost):
+            self.callers.withhold(exchange)
+        return result
 
     def plug(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Run the plugins of the request's route, its app and the platform (15.13)."""

@@ -5,10 +5,12 @@ return the response. `refuse` sends an error instead. Each exchange ends in `set
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.credentials import SUBPROTOCOLS
 from smartgw.errors import Reason, shed
+from smartgw.field_names import without_names
 from smartgw.plugins.body import too_large
 from smartgw.proxy import upstreams
 from smartgw.proxy.filters import Filters
@@ -180,6 +182,8 @@ class Proxy(ExchangeHandler):
             trailers = headers.passing_trailers(
                 trailers, self.request_names, exchange.request.nominated
             )
+            if exchange.routed is not None:
+                trailers = without_names(trailers, exchange.routed.guarded)
         exchange.trailers = trailers
         if exchange.call is not None and exchange.call.holding:
             self._calls.body_end(exchange, exchange.call)
@@ -239,7 +243,7 @@ class Proxy(ExchangeHandler):
             # Many clients of HTTP/1.1 take it for the answer (RFC 8297 3).
             return
         if head.marked:
-            self._narrow_cookies(head)
+            self._narrow_cookies(exchange, head)
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
         if exchange.downstream.send_interim(head):
@@ -303,7 +307,7 @@ class Proxy(ExchangeHandler):
         """Add the gateway's fields to a response head."""
         exchange.status = head.status
         if head.marked:
-            self._narrow_cookies(head)
+            self._narrow_cookies(exchange, head)
         lines, vhost = head.lines, exchange.vhost
         assert vhost is not None
         if exchange.forward is None:
@@ -324,10 +328,18 @@ class Proxy(ExchangeHandler):
         if view.epoch != exchange.mark.epoch:
             tell_sender(exchange, exchange.mark, view, lines)
 
-    def _narrow_cookies(self, head: ResponseHead) -> None:
+    def _narrow_cookies(self, exchange: Exchange, head: ResponseHead) -> None:
         lines = head.lines
         for place in head.marked:
-            lines[place] = headers.without_wide_domain(lines[place], self._base_domains)
+            lines[place] = self._narrow_cookie(exchange, lines[place])
+
+    def _narrow_cookie(self, exchange: Exchange, line: bytes) -> bytes:
+        """Remove the Domain of a cookie that browsers would send to another tenant's app."""
+        if line.lower().find(b"domain") < 0:
+            return line
+        tenant = "" if exchange.vhost is None else exchange.vhost.tenant
+        is_shared = partial(self.router.snapshot.covers_others, tenant)
+        return headers.without_wide_domain(line, self._base_domains, is_shared)
 
     def _encoded(
         self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool
@@ -377,6 +389,8 @@ class Proxy(ExchangeHandler):
                 if headers.wants_trailers(exchange.request)
                 else []
             )
+            if routed is not None:
+                trailers = without_names(trailers, routed.guarded_in_response)
         exchange.downstream.send_end(exchange, trailers)
         self._replied(exchange)
 
@@ -472,7 +486,7 @@ class Proxy(ExchangeHandler):
             if line.startswith(b"Content-Length:"):
                 line = b"Content-Length: %d" % len(body)
             elif line[:11].lower() == b"set-cookie:":
-                line = headers.without_wide_domain(line, self._base_domains)
+                line = self._narrow_cookie(exchange, line)
             lines.append(line)
         self._send_own(exchange, response.status, lines, body, response.close)
 

@@ -31,7 +31,9 @@ class Hearing:
         self._heard.pop(report.name, None)
         self._heard[report.name] = report, now
         if len(self._heard) > MAX_GATEWAYS:
-            del self._heard[next(iter(self._heard))]
+            # Remote gateways, which tenants register, must not push out the platform's.
+            remote = (name for name, (one, _) in self._heard.items() if one.tenants)
+            del self._heard[next(remote, next(iter(self._heard)))]
 
     def interrupt(self, now: float) -> None:
         """Note that the bus or the state is away. Nobody's silence until now counts."""
@@ -99,7 +101,7 @@ class Hearing:
         elif min(others) >= patience:
             # They may come back one by one.
             self.interrupt(now)
-        for name in self.present(rollout.tenants, now):
+        for name in self.present(None if rollout.by_operator else rollout.tenants, now):
             if now - self._heard[name][1] < patience:  # else it may have been removed
                 machine.join(name)
         machine.compare(*self.traffic(rollout))

@@ -32,6 +32,8 @@ class Rollout(RolloutValue):
     Attributes:
         author, request_id: of the call that made it.
         tenants: whose records it changes. None: some of them are the platform's.
+        by_operator: the operator created it, so remote gateways are members only if a wave names
+            them. The others get the change with the last wave, and cannot fail it.
         keys, records: the first keys of its records, and the number of all.
         stored_as: the generation of the change that has completed it, 0 before.
     """
@@ -44,6 +46,7 @@ class Rollout(RolloutValue):
     request_id: str = ""
     note: str = ""
     tenants: tuple[str, ...] | None = None
+    by_operator: bool = False
     keys: tuple[str, ...] = ()
     records: int = 0
     stored_as: int = 0

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
+from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.routing.cookie_domains import ParentDomains
 from smartgw.routing.persistent_map import PersistentMap
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits
@@ -195,6 +197,8 @@ class Snapshot:
         changing: hosts whose change has not reached all of `apps` and `internal` yet. The methods
             apply it to what they return, so no request meets a former entry (1.4).
         multi_tenant: the apps belong to several tenants. Apps without a tenant count as one.
+        parents: the domains above `hostnames`. All snapshots of a table share this object, so it
+            may be slightly ahead of this snapshot.
     """
 
     labels: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
@@ -207,6 +211,7 @@ class Snapshot:
     internal: PersistentMap[str, VirtualHost] = field(default_factory=PersistentMap)
     changing: Mapping[str, Placement] = field(default_factory=dict)
     multi_tenant: bool = False
+    parents: ParentDomains = field(default_factory=ParentDomains)
     _found: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
     def lookup(self, hostname: bytes) -> VirtualHost | None:
@@ -235,6 +240,14 @@ class Snapshot:
             if app_id is None and hostname not in self.bases:
                 app_id = self.hostnames.get(b"*." + base)
         return app_id
+
+    def covers_others(self, tenant: str, domain: bytes) -> bool:
+        """Return whether another tenant's app has this hostname, or any below it; O(1)."""
+        app_id = self._named(domain)
+        named = None if app_id is None else self.app(app_id)
+        if named is not None and (named.tenant or DEFAULT_TENANT) != (tenant or DEFAULT_TENANT):
+            return True
+        return self.parents.has_others(domain, tenant)
 
     def serves(self, hostname: bytes) -> bool:
         """Return whether a hostname is the gateway's or an app's, or lies below a base domain.

@@ -167,6 +167,7 @@ class RoutingTable:
         self._registered: dict[str, AppUpdate] = {}
         self._forced_suspended: set[str] = set()
         self._domains: dict[bytes, str] = {}
+        self._domains_of: dict[str, set[bytes]] = {}
         self._label_holders: dict[bytes, str] = {}
         self._apps_of_tenant: dict[str, set[str]] = {}
         self._draft: _Draft | None = None
@@ -392,6 +393,10 @@ class RoutingTable:
         labels = {app_id.encode()}  # that of before it was registered, or after
         had = () if before is None else before.hostnames
         has = () if update is None else update.hostnames
+        if had != has or was != tenant:
+            domains = self._domains_of.get(app_id, ()) if was != tenant else ()
+            self.snapshot.parents.add(tenant, (*has, *domains))
+            self.snapshot.parents.remove(was, (*had, *domains))
         if had != has:
             kept = frozenset(has)
             for hostname in had:
@@ -430,11 +435,22 @@ class RoutingTable:
     def _map(self, draft: _Draft, domain: str, app_id: str | None) -> None:
         hostname = domain.encode()
         before = self._domains.pop(hostname, None)
+        if before is not None:
+            self.snapshot.parents.remove(self._tenant_of(before), (hostname,))
+            self._domains_of[before].remove(hostname)
+            if not self._domains_of[before]:
+                del self._domains_of[before]
         if app_id is not None:
+            self.snapshot.parents.add(self._tenant_of(app_id), (hostname,))
+            self._domains_of.setdefault(app_id, set()).add(hostname)
             self._domains[hostname] = app_id
             draft.hostnames.put(hostname, app_id)
         elif before is not None and draft.hostnames.get(hostname) == before:
             draft.hostnames.drop(hostname)
+
+    def _tenant_of(self, app_id: str) -> str:
+        registered = self._registered.get(app_id)
+        return "" if registered is None else registered.tenant
 
     def _next(self, apps: Iterable[str]) -> Snapshot:
         """Return the Snapshot after a change of these apps."""
@@ -468,6 +484,7 @@ class RoutingTable:
             internal,
             self._changing.copy(),
             multi_tenant=self._is_multi_tenant(len(apps) + len(internal)),
+            parents=before.parents,
         )
 
     def _is_multi_tenant(self, app_count: int) -> bool:

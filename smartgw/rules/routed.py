@@ -133,11 +133,15 @@ class Routed:
         told: the result of the I/O that the next plugin has asked for, or None.
         held: the response that waits for a plugin, or None.
         deployed: the deployment that serves a call of a catalogue, else None.
+        guarded, guarded_in_response: the header names that each plugin has removed or replaced.
+            They do not pass as trailers either.
+        withheld: the original lines of the headers from which credentials were removed for a
+            tenant's app, or None. Only the platform's login services get these credentials.
     """
 
     __slots__ = (
         *("added", "allow", "answer", "caller", "encoder", "found", "left", "most", "next_plugin"),
-        "deployed",
+        *("deployed", "guarded", "guarded_in_response", "withheld"),
         *("plugins", "received", "seconds", "target", "told", "held", "upstream"),
     )
 
@@ -159,3 +163,6 @@ class Routed:
         self.told: object = None
         self.held: PluginResponse | None = None
         self.deployed: DeployedCall | None = None
+        self.guarded: tuple[frozenset[bytes], ...] = ()
+        self.guarded_in_response: tuple[frozenset[bytes], ...] = ()
+        self.withheld: list[bytes] | None = None

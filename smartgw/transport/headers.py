@@ -7,7 +7,7 @@ the kinds. `smartgw_hosts.http.heads` applies them while it parses.
 import base64
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from smartgw.callers.credentials import FIELDS, SUBPROTOCOLS
@@ -416,18 +416,21 @@ def add_hsts(lines: list[bytes], seconds: int) -> None:
         lines.append(b"Strict-Transport-Security: max-age=%d" % seconds)
 
 
-def without_wide_domain(line: bytes, base_domains: Sequence[bytes]) -> bytes:
+def without_wide_domain(
+    line: bytes, base_domains: Sequence[bytes], is_shared: Callable[[bytes], bool] | None = None
+) -> bytes:
     """Remove from a Set-Cookie line a Domain that is a base domain or above one.
 
     Browsers would send such a cookie to the apps of all tenants (contract 3.5). Without Domain,
-    they send it to the app's own hostname only (RFC 6265 4.1.2.3).
+    they send it to the app's own hostname only (RFC 6265 4.1.2.3). `is_shared` returns whether
+    any other domain covers another tenant's hostname, and so is removed too.
     """
     if b"domain" not in line.lower():
         return line
     cookie, *attributes = line.split(b";", _MAX_ATTRIBUTES + 1)
     wide = [part for part in attributes if _DOMAIN_ATTRIBUTE.match(part)]
     if len(wide) <= _MAX_DOMAINS:
-        wide = [part for part in wide if _wide_domain(part, base_domains)]
+        wide = [part for part in wide if _wide_domain(part, base_domains, is_shared)]
     if not wide and len(attributes) <= _MAX_ATTRIBUTES:
         return line
     kept = [part for part in attributes[:_MAX_ATTRIBUTES] if part not in wide]
@@ -435,7 +438,9 @@ def without_wide_domain(line: bytes, base_domains: Sequence[bytes]) -> bytes:
     return type(line)(b";".join([cookie, *kept]))
 
 
-def _wide_domain(attribute: bytes, base_domains: Sequence[bytes]) -> bool:
+def _wide_domain(
+    attribute: bytes, base_domains: Sequence[bytes], is_shared: Callable[[bytes], bool] | None
+) -> bool:
     domain = attribute.partition(b"=")[2].strip(b' \t"').lower()
     # Browsers decode `%2d`, full-width letters and IDN in it: what is not plain is not let through.
     if not _COOKIE_DOMAIN.match(domain):
@@ -443,7 +448,7 @@ def _wide_domain(attribute: bytes, base_domains: Sequence[bytes]) -> bool:
     end = b"." + domain.strip(b".")
     if end == b".":
         return True
-    for base in base_domains:  # noqa: SIM110 - many lines may ask; `any` takes thrice as long
+    for base in base_domains:  # many lines may ask; `any` takes thrice as long
         if (b"." + base).endswith(end):
             return True
-    return False
+    return is_shared is not None and is_shared(end[1:])

@@ -17,6 +17,7 @@ from typing import Final, Protocol, TypeVar, cast
 
 from smartgw_hosts.guard import FLAG, OWNER_FIELD, SAFE_METHODS
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
+from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.field_faults import mended
 from smartgw_hosts.http.heads import (
     CHUNKED,
@@ -148,6 +149,7 @@ class AppConnection(asyncio.Protocol):
         self._body: Body | None = None
         self._until_close = False
         self._keep_alive = False
+        self._private = False  # the app may have logged this connection in as one client
         self._spoke = False  # something has come since the last request
         self.reusable = False
         self.idle_since = 0.0
@@ -175,6 +177,7 @@ class AppConnection(asyncio.Protocol):
         self._until_close = False
         self._spoke = False
         self.reusable = False
+        self._private = authenticates_connection(head)
         provider = self._pool.provider
         self.transport.write(head if provider is None else provider.changed(head, time.monotonic()))
 
@@ -196,7 +199,7 @@ class AppConnection(asyncio.Protocol):
         """
         self._client = None
         taken = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
-        if clean and self.reusable and taken:
+        if clean and self.reusable and taken and not self._private:
             self.hold(False)
             self._pool.keep(self)
         else:

@@ -5,6 +5,7 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
+from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_roles import Http2ClientSession, Pairs
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM
@@ -154,7 +155,7 @@ class AppStream:
             client.on_fault("app_malformed", "the app takes no WebSockets over HTTP/2", sent=False)
             return
         self._client = client
-        self._h2 = self._session.open(self, _passing(fields))
+        self._h2 = self._session.open(self, _passing(tuple(without_connection_auth(fields))))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""

@@ -165,6 +165,10 @@ class RolloutsApi:
             tenants = _tenants(desired, rest)
             gateways = rollouts.hearing.present(tenants, time.monotonic())
             _check_waves(strategy, gateways)
+            if call.sees(None):
+                # A tenant may run a remote gateway, which must not fail the operator's rollout.
+                members = {*rollouts.hearing.present(None, time.monotonic()), *_named(strategy)}
+                gateways = [name for name in gateways if name in members]
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
             made = Rollout(
@@ -176,6 +180,7 @@ class RolloutsApi:
                 request_id=call.request_id,
                 note=note,
                 tenants=tenants,
+                by_operator=call.sees(None),
                 keys=tuple(keys[:_NAMED]),
                 records=len(keys),
             )
@@ -323,6 +328,12 @@ def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
         if isinstance(wave.gateways, list) and (others := {*wave.gateways} - {*gateways}):
             message = f"{named(others)}: write cluster/gateway, as smartgw gateways lists them"
             raise BadBody((f"/rollout/waves/{number}/gateways", message))
+
+
+def _named(strategy: Strategy) -> list[str]:
+    """Return the gateways that the waves of a strategy name explicitly."""
+    lists = (wave.gateways for wave in strategy.waves or () if isinstance(wave.gateways, list))
+    return [name for names in lists for name in names]
 
 
 def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:

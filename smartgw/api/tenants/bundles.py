@@ -183,7 +183,11 @@ class BundlesApi:
         except ValidationError:
             raise BadBody(("", "is no report of a gateway")) from None
         scope = BundleScope(settings.cluster, caller.gateway, caller.tenants)
-        self._gateway.watch.relay(report.as_apart(scope, settings.state.bucket))
+        believed = report.as_apart(scope, settings.state.bucket)
+        # Defaults and tenants make it longer, and NATS disconnects a sender above max_payload.
+        if len(believed.as_json()) > MAX_BYTES:
+            raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
+        self._gateway.watch.relay(believed)
         return Reply(None, 204)
 
     def _caller(self, call: Call) -> GatewayApart:

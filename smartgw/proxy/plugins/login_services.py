@@ -15,6 +15,7 @@ from smartgw.rules.routed import PluginAnswer
 from smartgw.tenants.egress import Networks
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialler import Dialler, url_owner
+from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.syntax import LINE_BYTES
 
 _SECONDS: Final = 5.0
@@ -27,8 +28,9 @@ _MAX_SERVICES: Final = 64
 _MAX_CONNECTIONS: Final = 50
 """Of one tenant to one service."""
 Then = Callable[[Exchange, object], None]
-_Service = tuple[bool, str, int, Networks | None, str]
-"""Whether it speaks TLS, its host, its port, the networks that it may be in, and the tenant."""
+_Service = tuple[bool, str, int, Networks | None, str, bool]
+"""Whether it speaks TLS, its host, its port, the networks that it may be in, the tenant, and
+whether each connection serves only one request."""
 
 
 class LoginServices:
@@ -137,6 +139,7 @@ class LoginServices:
                 limit=_MAX_CONNECTIONS,
                 resolver=GivenAddresses(resolve),
                 use_dns_cache=False,
+                force_close=_is_private(asked),
                 ssl=self._dialler.tls_for_urls(None),
             )
             session = aiohttp.ClientSession(
@@ -152,4 +155,9 @@ class LoginServices:
 
 def _service_of(asked: AskService) -> _Service:
     url = asked.url
-    return url.https, url.host, url.port, asked.networks, asked.tenant
+    return url.https, url.host, url.port, asked.networks, asked.tenant, _is_private(asked)
+
+
+def _is_private(asked: AskService) -> bool:
+    """Return whether the service may log the connection in as this client."""
+    return authenticates_connection(b"\r\n".join((b"", *asked.lines)))

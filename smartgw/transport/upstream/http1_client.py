@@ -20,6 +20,7 @@ from smartgw.transport.exchange import (
 from smartgw.transport.sockets import unread, unsent
 from smartgw.transport.timeouts import NEVER, Deadlines
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
+from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
     CHUNKED,
     UNTIL_CLOSE,
@@ -176,6 +177,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "_opening_answer",
         "_paused",
         "_poll",
+        "_private",
         "_proved",
         "_served",
         "_upgraded",
@@ -236,6 +238,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self._late = b""
         self._left = 0
         self._method = b"POST"
+        self._private = False  # the app may have logged this connection in as one client
         self._buffer = b""
         self._poll: select.poll | None = None
         self._fd = -1
@@ -412,6 +415,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if marking is None:
             told, upgrade = exchange.told(request), exchange.upgrade
             head = headers.upstream_head(request, told, exchange.request_id, upgrade)
+            # Plugins can add a credential that the parser has not noted.
+            if headers.CREDENTIAL in request.noted or exchange.routed is not None:
+                self._private = authenticates_connection(head)
         else:
             head = marking.head(exchange, request)
         if not pending:
@@ -632,6 +638,8 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         if not request_done or self.transport.get_write_buffer_size():
             # It does not want the rest; whatever is still unsent must not wait for it.
             self.reset()
+        elif self._private:
+            self.close()
         elif keep and self.owner is not None and not self.transport.is_closing():
             self.state = _IDLE
             self.idle_since = self.loop.time()

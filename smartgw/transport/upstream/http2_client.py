@@ -7,6 +7,7 @@ from typing import Final, Protocol, cast
 import ngh2
 
 from smartgw.errors import Reason
+from smartgw.field_names import without_names
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.grpc_web import GrpcWebCall
@@ -21,6 +22,7 @@ from smartgw.transport.http2_fields import (
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, Deadlines
 from smartgw.transport.upstream.http1_client import MAX_INTERIM
+from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
     Bounds,
     FieldNames,
@@ -337,6 +339,9 @@ class ClientStream(UpstreamStream):
         client = self._client
         self.exchange = exchange
         fields = request_fields(request, exchange.told(request), exchange.request_id, client.scheme)
+        # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
+        if client.speaks_grpc and (headers.CREDENTIAL in request.noted or exchange.routed):
+            fields = without_connection_auth(fields)
         if exchange.upgrade == b"websocket" and client.takes_websockets:
             self._upgrading = True
             self.number = client.begin(self, connect_fields(fields, exchange.upgrade), False)
@@ -479,6 +484,8 @@ class ClientStream(UpstreamStream):
         elif exchange is not None:
             if self._web is not None:
                 passing = headers.passing_trailers(trailers, self._client.names)
+                if exchange.routed is not None:
+                    passing = without_names(passing, exchange.routed.guarded_in_response)
                 handler.run(exchange, handler.reply_body, self._web.trailers(passing))
                 trailers = []
             self._complete(exchange)

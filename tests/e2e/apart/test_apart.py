@@ -241,8 +241,23 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     platform.done("POST", "gateways/liar/report", report, token)
     assert (platform.row("liar")["cluster"], platform.row("liar")["tenants"]) == ("c1", ["evil"])
     platform.done("POST", "keys", {"apps": ["*"], "tenant": "beta"})
-    held = platform.call("POST", "keys", {"apps": ["*"], "tenant": "evil"})
+    held = platform.call("POST", "keys", {"apps": ["*"]}, issuing.token(tenants=["evil"]))
     assert held.outcome == (409, "older_gateway")
+    platform.done("POST", "keys", {"apps": ["*"], "tenant": "evil"})
+    platform.done("PUT", "tenants/evil", {"apps": 1})
+    platform.done("PUT", "apps/evil", {"tenant": "evil", "exposure": "internal"})
+    change = {"rules": {"evil": {"literal_paths": True}}, "rollout": "immediate"}
+    rollout = f"rollouts/{platform.done('POST', 'changes', change)['rollout']['id']}"
+    platform.done("POST", f"{rollout}/start")
+    wait_until(lambda: platform.done("GET", rollout)["state"] == "complete")
+    # The last one fits the limit of the request, but not once its default values are added.
+    answers = [{"id": "", "step": 0}] * 2_000
+    for invalid in ({"revision": 10**400}, {"revision": -1}, {"rollouts": answers}):
+        assert platform.call("POST", "gateways/liar/report", report | invalid, token).status in (
+            400,
+            422,
+        )
+    assert b'smartgw_gateway_generation{reporter="c1/liar"} 0' in platform.done("GET", "/metrics")
     platform.done("DELETE", "gateways/liar")
     wait_until(lambda: not platform.row("liar"))
 

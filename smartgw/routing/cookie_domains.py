@@ -1,0 +1,44 @@
+"""Counts each tenant's hostnames below each domain, to limit cookie scope (contract 3.5)."""
+
+from collections.abc import Iterable
+
+from smartgw.callers.keys import DEFAULT_TENANT
+
+
+class ParentDomains:
+    """The number of hostnames below each domain, in total and by tenant.
+
+    An empty tenant stands for the default one.
+    """
+
+    def __init__(self) -> None:
+        self._total: dict[bytes, int] = {}
+        self._by_tenant: dict[str, dict[bytes, int]] = {}
+
+    def add(self, tenant: str, hostnames: Iterable[bytes]) -> None:
+        """Count hostnames of a tenant. They may be wildcards."""
+        self._count(tenant or DEFAULT_TENANT, hostnames, 1)
+
+    def remove(self, tenant: str, hostnames: Iterable[bytes]) -> None:
+        """Undo `add`."""
+        self._count(tenant or DEFAULT_TENANT, hostnames, -1)
+
+    def has_others(self, domain: bytes, tenant: str) -> bool:
+        """Return whether another tenant has a hostname below a domain; O(1)."""
+        own = self._by_tenant.get(tenant or DEFAULT_TENANT)
+        return self._total.get(domain, 0) > (0 if own is None else own.get(domain, 0))
+
+    def _count(self, tenant: str, hostnames: Iterable[bytes], step: int) -> None:
+        own = self._by_tenant.setdefault(tenant, {})
+        for hostname in hostnames:
+            domain = hostname.partition(b".")[2]
+            # Browsers reject cookies for top-level domains.
+            while b"." in domain:
+                for counts in (self._total, own):
+                    if count := counts.get(domain, 0) + step:
+                        counts[domain] = count
+                    else:
+                        del counts[domain]
+                domain = domain.partition(b".")[2]
+        if not own:
+            del self._by_tenant[tenant]
