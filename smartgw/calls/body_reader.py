@@ -9,6 +9,7 @@ import re
 from typing import Final
 
 from smartgw.callers.terms import LlmTerms
+from smartgw.calls.layouts import PLAIN, Layout, fold
 
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
@@ -27,10 +28,12 @@ _LONG: Final = 256
 _FILES: Final = frozenset(
     (
         *(b"image", b"image_url", b"input_image", b"input_audio", b"audio_url", b"input_video"),
-        *(b"video_url", b"file", b"input_file", b"document"),
+        *(b"video_url", b"file", b"input_file", b"document", b"computer_screenshot"),
     )
 )
 """Values of `type` that objects with a file have."""
+_LONGEST_NUMBER: Final = 24
+"""Characters of a 64-bit number. A longer one is measured as text."""
 
 _BLANKS: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
@@ -76,16 +79,40 @@ class _Open:
 
     Attributes:
         names: the members of an object so far, None for a list.
-        is_file: its `type` is that of a file.
-        coded: bytes of strings within it that are no text if it is a file.
+        layout: what the format has at this position.
+        name: the name of the field that is being read, empty in a list.
+        child: the layout of the value that is being read.
+        kind: the value of its `type` field.
+        is_file: it is or refers to a file.
+        data: bytes of file data within it, by field. None while there are none.
     """
 
-    __slots__ = ("coded", "is_file", "names")
+    __slots__ = ("child", "data", "is_file", "kind", "layout", "name", "names")
 
-    def __init__(self, names: set[bytes] | None) -> None:
+    def __init__(self, names: set[bytes] | None, layout: Layout) -> None:
         self.names = names
+        self.layout = layout
+        self.name = b""
+        self.child = layout.item or PLAIN
+        self.kind = b""
         self.is_file = False
-        self.coded = 0
+        self.data: dict[bytes, int] | None = None
+
+    def add_data(self, size: int) -> None:
+        """Record file data in the value that is being read."""
+        if self.data is None:
+            self.data = {}
+        self.data[self.name] = self.data.get(self.name, 0) + size
+
+    def file_bytes(self) -> int:
+        """Return the bytes that a host reads as files, once `type` is known for certain."""
+        if self.data is None:
+            return 0
+        carriers = self.layout.carriers
+        if carriers is None or self.names is None:
+            return sum(self.data.values())
+        carrier = carriers.get(self.kind)
+        return 0 if carrier is None else self.data.get(carrier, 0)
 
 
 class BodyReader:
@@ -94,18 +121,22 @@ class BodyReader:
     Attributes:
         members: the place of the value of each member of the object itself: start and end.
         end: the place of the object's closing brace.
-        text: bytes of names and strings, without those of files.
+        text: bytes of names and strings. File data is subtracted when the body ends.
         numbers: numbers in lists, which are token ids.
         files: number of objects with a file.
+        entries: for each top-level list, how many strings, lists and objects it has.
     """
 
     __slots__ = (
-        *("_at", "_begun", "_coded", "_expects", "_is_name", "_length", "_member", "_name"),
-        *("_names", "_open", "_place", "_quoted", "_rest", "_start", "_url"),
-        *("end", "files", "members", "numbers", "text"),
+        *("_at", "_begun", "_coded", "_expects", "_is_name", "_layout", "_length", "_member"),
+        *("_names", "_open", "_place", "_quoted", "_rest", "_start", "_url", "_values"),
+        *("end", "entries", "files", "members", "numbers", "text"),
     )
 
-    def __init__(self) -> None:
+    def __init__(self, layout: Layout = PLAIN) -> None:
+        self._layout = layout
+        self._values = 0
+        self.entries: dict[bytes, int] = {}
         self.members: dict[bytes, tuple[int, int]] = {}
         self.end = 0
         self.text = 0
@@ -117,8 +148,7 @@ class BodyReader:
         self._expects = _VALUE
         self._open: list[_Open] = []
         self._names = 0
-        self._name = b""  # the last one
-        self._member = b""  # the last one of the object itself
+        self._member = b""  # the last name in the object itself
         self._start = 0  # of its value
         self._quoted = False  # within a string, of which follows:
         self._is_name = False
@@ -135,7 +165,8 @@ class BodyReader:
     def prompt(self, terms: LlmTerms) -> int:
         """Return the tokens that the prompt has at most, by its bytes."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
-        return TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files
+        # Tool schemas reach the model as JSON, where even an empty value takes a token.
+        return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
 
     def feed(self, data: bytes) -> None:
         """Read the next part of the body. Raises BadCall."""
@@ -186,7 +217,7 @@ class BodyReader:
                 self._is_name = True
             else:
                 self._is_name = False
-                self._begin_value()
+                self._begin_entry()
             self._quoted, self._begun, self._length = True, b"", 0
             self._coded = self._url = True
         elif octet == _COMMA and expects == _AFTER_VALUE:
@@ -194,13 +225,14 @@ class BodyReader:
         elif octet == _COLON and expects == _AFTER_NAME:
             self._expects = _VALUE
         elif octet in (_OPEN_OBJECT, _OPEN_LIST):
-            self._begin_value()
+            self._begin_entry()
             if len(self._open) == MAX_DEPTH:
                 raise BadCall(f"the body has more than {MAX_DEPTH} levels")
             is_object = octet == _OPEN_OBJECT
             if not is_object and not self._open:
                 raise BadCall("the body is no JSON object")
-            self._open.append(_Open(set() if is_object else None))
+            layout = self._open[-1].child if self._open else self._layout
+            self._open.append(_Open(set() if is_object else None, layout))
             self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
         elif octet in (_CLOSE_OBJECT, _CLOSE_LIST):
             self._close(octet == _CLOSE_OBJECT)
@@ -211,7 +243,14 @@ class BodyReader:
         if octet in (_CLOSE_OBJECT, _CLOSE_LIST):
             self._end_value()
 
+    def _begin_entry(self) -> None:
+        """Begin a string, a list or an object. In a list of prompts, each is a separate prompt."""
+        self._begin_value()
+        if len(self._open) == 2 and self._open[1].names is None:
+            self.entries[self._member] = self.entries.get(self._member, 0) + 1
+
     def _begin_value(self) -> None:
+        self._values += 1
         if self._expects != _VALUE and self._expects != _ITEM_OR_END:
             raise self._no_json()
         if len(self._open) == 1:
@@ -236,12 +275,12 @@ class BodyReader:
             self._names -= len(closed.names)
         if closed.is_file:
             self.files += 1
-        elif self._open:
-            self._open[-1].coded += closed.coded
-        else:
-            self.text += closed.coded
+        size = closed.file_bytes()
         if not self._open:
+            self.text -= size
             self.end = self._place + self._at
+        elif size:
+            self._open[-1].add_data(size)
 
     def _take_scalar(self, data: bytes) -> None:
         at = self._at
@@ -267,6 +306,8 @@ class BodyReader:
         self._begin_value()
         if in_list and data[at] < 0x41:
             self.numbers += 1
+        if end - at > _LONGEST_NUMBER:
+            self.text += end - at
         self._at = end
         self._end_value()
 
@@ -328,19 +369,39 @@ class BodyReader:
             if self._names > MAX_NAMES:
                 raise BadCall(f"the body has more than {MAX_NAMES} members")
             self.text += self._length
-            self._name = text
+            self._enter_field(inner, text)
             if len(self._open) == 1:
                 self._member = text
             self._expects = _AFTER_NAME
             return
-        coded = self._coded and self._length >= _LONG
-        if coded or (self._url and text[:5].lower() == b"data:"):
-            inner.coded += self._length
-        else:
-            self.text += self._length
-        if self._name == b"type" and inner.names is not None and text in _FILES:
-            inner.is_file = True
+        self.text += self._length
+        if inner.child.is_data and self._is_file_data(text):
+            inner.add_data(self._length)
+        if inner.name == b"type":
+            inner.kind = text
+            inner.is_file = inner.is_file or text in _FILES
         self._end_value()
+
+    def _enter_field(self, inner: _Open, name: bytes) -> None:
+        """Begin a field. Raises BadCall if a host might take it for one that the gateway reads."""
+        layout = inner.layout
+        child = layout.fields.get(name)
+        if child is None and layout.spellings:
+            known = layout.spellings.get(fold(name))
+            if known is not None:
+                detail = f'the field "{known.decode()}" must be spelled exactly like this'
+                raise BadCall(detail, _pointer(known, len(self._open)))
+        inner.name = name
+        inner.child = child or PLAIN
+        if child is not None and name in _FILES and layout.carriers is not None:
+            inner.is_file = True  # vLLM accepts such a part without a type
+
+    def _is_file_data(self, start: bytes) -> bool:
+        """Return whether the string that has just ended encodes a file other than plain text."""
+        scheme = start[:10].lower()
+        if scheme.startswith(b"data:"):
+            return self._url and scheme != b"data:text/"
+        return self._coded and self._length >= _LONG
 
     def _no_json(self) -> BadCall:
         return BadCall(f"the body is no JSON from byte {self._place + self._at} on")

@@ -28,6 +28,7 @@ class MeteredCall:
         plan: what the host gets instead of the client's members.
         pointer: the JSON pointer of the member that is wrong in a refused call.
         asked: budgets are being charged.
+        paid: another cluster charged the fixed price before the request failed over.
         charged: the budgets that were charged, or None.
         taken: time of the charge, in microseconds of the clock that counts.
         attempts: how many hosts may have got the request.
@@ -38,7 +39,7 @@ class MeteredCall:
 
     __slots__ = (
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
-        *("room", "settled", "taken", "terms", "units", "usage", "whole"),
+        *("paid", "room", "settled", "taken", "terms", "units", "usage", "whole"),
     )
 
     def __init__(
@@ -50,6 +51,7 @@ class MeteredCall:
         self.budget = _budget(terms, consumer)
         self.holding = self.asked = self.whole = False
         self.body: HeldBody | None = None
+        self.paid = False
         self.room = 0
         self.plan: CallPlan | None = None
         self.pointer = ""
@@ -83,12 +85,21 @@ class MeteredCall:
 
         `status` is that of the answer, 0 without one.
         """
-        if not self.attempts:
+        if not self.attempts or self.paid:
             self.settled = Settled(0) if self.asked else None
             return -self.units
         llm = self.terms.llm
         weights = _NO_WEIGHTS if llm is None else llm.weights
-        self.settled = settle(self.usage, weights, self.units, status, whole=self.whole)
+        plan = self.plan
+        self.settled = settle(
+            self.usage,
+            weights,
+            self.units,
+            status,
+            whole=self.whole,
+            prompt=0 if plan is None else plan.prompt,
+            answers=1 if plan is None else plan.answers,
+        )
         return self.settled.units - self.units
 
 

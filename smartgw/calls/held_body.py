@@ -8,6 +8,7 @@ from typing import Final
 
 from smartgw.callers.terms import LlmTerms
 from smartgw.calls.body_reader import BadCall, BodyReader
+from smartgw.calls.layouts import PLAIN, Layout
 
 MISSING: Final = object()
 """Stands for a member that a body does not have."""
@@ -31,11 +32,11 @@ class HeldBody:
 
     __slots__ = ("_at", "_is_json", "_reader", "_unread", "parts", "size")
 
-    def __init__(self, *, is_json: bool = True) -> None:
+    def __init__(self, *, is_json: bool = True, layout: Layout = PLAIN) -> None:
         self.parts: list[bytes] = []
         self.size = 0
         self._is_json = is_json
-        self._reader = BodyReader()
+        self._reader = BodyReader(layout)
         self._unread: deque[bytes] = deque()
         self._at = 0  # in the first of these
 
@@ -81,6 +82,21 @@ class HeldBody:
     def names(self) -> list[str]:
         """The members of the body's object in order, without those of inner objects."""
         return [name.decode() for name in self._reader.members]
+
+    def present(self, names: frozenset[bytes]) -> list[str]:
+        """Return those of these top-level fields that the body has, sorted."""
+        members = self._reader.members
+        return sorted([name.decode() for name in names if name in members])
+
+    def entries(self, name: str) -> int:
+        """Return how many inputs a top-level field has. A list of token ids is a single input."""
+        key = name.encode()
+        return self._reader.entries.get(key, 1) if key in self._reader.members else 0
+
+    def size_of(self, name: str) -> int:
+        """Return the bytes of a top-level field's value, 0 if it is missing."""
+        start, end = self._reader.members.get(name.encode(), (0, 0))
+        return end - start
 
     def value(self, name: str) -> object:
         """Return the value of a member, or MISSING. Raises BadCall for a very long one."""

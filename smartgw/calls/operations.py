@@ -7,6 +7,8 @@ from urllib.parse import unquote_to_bytes
 
 from smartgw.callers.scopes import is_odd
 from smartgw.callers.terms import AppProtocol, AppTerms
+from smartgw.calls import layouts
+from smartgw.calls.layouts import Layout
 
 
 class EventStyle(Enum):
@@ -23,15 +25,19 @@ class CallFormat:
 
     Attributes:
         name: the path below `/v1/`.
+        layout: the fields that the gateway reads, and where files may be.
         caps: members of a call that cap its output.
         cap: the one that the gateway sets. Empty: the app's record names it.
         asks_usage: a stream tells its usage only on request.
         input, output: members of `usage`. Without `output`, all tokens are input.
         more: members of `usage` that are input too.
         cached: where `usage` has the cached part of the input.
+        batch: fields that may list several inputs, each of which is processed separately.
+        query: the field that is processed again with each of these inputs.
     """
 
     name: str
+    layout: Layout
     caps: tuple[str, ...] = ()
     cap: str = ""
     asks_usage: bool = False
@@ -40,29 +46,59 @@ class CallFormat:
     more: tuple[str, ...] = ()
     cached: tuple[str, ...] = ()
     style: EventStyle = EventStyle.CHAT
+    batch: tuple[str, ...] = ()
+    query: str = ""
 
 
-_CAPS: Final = ("max_tokens", "max_completion_tokens")
 _CACHED: Final = ("prompt_tokens_details", "cached_tokens")
 _CACHES: Final = ("cache_creation_input_tokens", "cache_read_input_tokens")
 FORMATS: Final = {
     f"/v1/{each.name}".encode(): each
     for each in (
-        CallFormat("chat/completions", _CAPS, "", True, output="completion_tokens", cached=_CACHED),
         CallFormat(
-            "completions", _CAPS, "max_tokens", True, output="completion_tokens", cached=_CACHED
+            "chat/completions",
+            layouts.CHAT,
+            caps=("max_tokens", "max_completion_tokens"),
+            asks_usage=True,
+            output="completion_tokens",
+            cached=_CACHED,
         ),
         CallFormat(
-            *("responses", ("max_output_tokens",), "max_output_tokens", False, "input_tokens"),
-            "output_tokens",
+            "completions",
+            layouts.COMPLETIONS,
+            caps=("max_tokens",),
+            cap="max_tokens",
+            asks_usage=True,
+            output="completion_tokens",
+            cached=_CACHED,
+            batch=("prompt", "prompt_embeds"),
+        ),
+        CallFormat(
+            "responses",
+            layouts.RESPONSES,
+            caps=("max_output_tokens",),
+            cap="max_output_tokens",
+            input="input_tokens",
+            output="output_tokens",
             cached=("input_tokens_details", "cached_tokens"),
             style=EventStyle.RESPONSES,
         ),
         CallFormat(
-            *("messages", ("max_tokens",), "max_tokens", False, "input_tokens", "output_tokens"),
-            *(_CACHES, _CACHES[1:], EventStyle.MESSAGES),
+            "messages",
+            layouts.MESSAGES,
+            caps=("max_tokens",),
+            cap="max_tokens",
+            input="input_tokens",
+            output="output_tokens",
+            more=_CACHES,
+            cached=_CACHES[1:],
+            style=EventStyle.MESSAGES,
         ),
-        *map(CallFormat, ("embeddings", "rerank", "score", "classify", "moderations")),
+        CallFormat("embeddings", layouts.EMBEDDINGS, batch=("input",)),
+        CallFormat("rerank", layouts.RERANK, batch=("documents", "texts"), query="query"),
+        CallFormat("score", layouts.SCORE, batch=("text_2",), query="text_1"),
+        CallFormat("classify", layouts.EMBEDDINGS, batch=("input",)),
+        CallFormat("moderations", layouts.MODERATIONS, batch=("input",)),
     )
 }
 """By path. All are POST."""
@@ -104,6 +140,27 @@ def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat 
         return 1
     name = b"%b %b" % (method, path)
     return next((units for priced, units in terms.llm.paths if priced.encode() == name), None)
+
+
+def find_rewritten(
+    terms: AppTerms, method: bytes, target: bytes, requested: CallFormat | int
+) -> CallFormat | int:
+    """Return what a call is charged as when rules have changed its target (contract 14.10).
+
+    Args:
+        target: the target that the upstream gets. An upstream URL puts its own path in front, so
+            a format is recognized by the end of the path.
+        requested: the operation that the client requested.
+    """
+    if terms.llm is not None and method == b"POST":
+        path = unquote_to_bytes(target.partition(b"?")[0]).lower().rstrip(b"/")
+        for known in FORMATS.values():  # "chat/completions" comes before "completions"
+            if path.endswith(b"/" + known.name.encode()):
+                return known
+    served = find_operation(terms, method, target)
+    if isinstance(requested, int) and isinstance(served, int):
+        return max(requested, served)
+    return requested
 
 
 def model_in(terms: AppTerms, target: bytes) -> str | None:

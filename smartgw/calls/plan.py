@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from smartgw.callers.terms import CAPS, LlmTerms, TokenWeights
-from smartgw.calls.body_reader import BadCall
+from smartgw.calls.body_reader import TEMPLATE_TOKENS, BadCall
 from smartgw.calls.held_body import MISSING, HeldBody
+from smartgw.calls.layouts import ANSWER_COUNTS, OPTION_GROUPS, OUTPUT_LIMITS, OUTPUT_MINIMUMS
 from smartgw.calls.operations import CallFormat
 
 ANSWERS: Final = range(1, 129)
@@ -14,6 +15,15 @@ ANSWERS: Final = range(1, 129)
 _COMPLETION: Final = 16
 """Tokens of output that hosts give to `completions` without a cap."""
 _THOUSANDTHS: Final = 1_000
+_INPUT_TOKENS: Final = 3
+"""Special tokens that an engine adds to each input of a batch."""
+_RANGES: Final = {
+    **dict.fromkeys(OUTPUT_LIMITS, CAPS),
+    **dict.fromkeys(OUTPUT_MINIMUMS, range(CAPS.stop)),
+    **dict.fromkeys(ANSWER_COUNTS, ANSWERS),
+}
+"""Valid values of the fields that decide the amount of output. Engines read -1 as unlimited."""
+_OUTPUT_FIELDS: Final = frozenset(name.encode() for name in (*_RANGES, *OPTION_GROUPS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +37,7 @@ class CallPlan:
         changes: members that the host gets instead of the client's.
         asks_cap: the cap is the gateway's.
         hides_usage: the client has not asked for the usage that the host is asked for.
+        answers: how many answers the host generates, for all prompts together.
     """
 
     prompt: int
@@ -35,6 +46,7 @@ class CallPlan:
     changes: Mapping[str, object] = field(default_factory=dict)
     asks_cap: bool = False
     hides_usage: bool = False
+    answers: int = 1
 
 
 def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
@@ -51,25 +63,63 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
     Raises BadCall. A call with a cap of its own may need more than `most`.
     """
     changes: dict[str, object] = {}
-    prompt, weights = body.prompt(terms), terms.weights
+    weights = terms.weights
+    inputs = max(1, sum(map(body.entries, call.batch)))
+    prompt = body.prompt(terms)
+    if inputs > 1:
+        prompt += _batch_overhead(call, body, terms, inputs)
     if terms.model is not None and body.value("model") != terms.model:
         changes["model"] = terms.model
     hides = _asks_usage(call, body, changes)
     if not call.caps:
         return CallPlan(prompt, None, cost(weights, prompt, 0, 0), changes)
-    caps = [cap for name in call.caps if (cap := _whole(body, name, CAPS)) is not None]
-    answers = max(_whole(body, name, ANSWERS) or 1 for name in ("n", "best_of"))
+    caps: list[int] = []
+    # An engine may ignore the fields of other engines, so these can only raise the reservation.
+    other_limit = 0
+    per_input = 1
+    for path, name, value in _output_fields(body):
+        number = _whole(path, value, _RANGES[name])
+        if name in ANSWER_COUNTS:
+            per_input = max(per_input, number)
+        elif path in call.caps:
+            caps.append(number)
+        else:
+            other_limit = max(other_limit, number)
+    answers = inputs * per_input
     if caps:
-        cap = max(caps)
+        cap = max(*caps, other_limit)
     else:
         cap = _COMPLETION if call.name == "completions" else terms.output
         price = answers * weights.output
         if most is not None and price:
             # So that the first call fits.
             cap = min(cap, max(1, (most * _THOUSANDTHS - prompt * weights.input) // price))
+        cap = max(cap, other_limit)
         changes[call.cap or terms.cap] = cap
     reserved = cost(weights, prompt, 0, cap * answers)
-    return CallPlan(prompt, cap, reserved, changes, not caps, hides)
+    return CallPlan(
+        prompt, cap, reserved, changes, asks_cap=not caps, hides_usage=hides, answers=answers
+    )
+
+
+def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmTerms, inputs: int) -> int:
+    """Return the tokens that repeat for each input, beyond the allowance for a template."""
+    repeated = 0
+    if body.entries(call.query) == 1:
+        repeated = -(-body.size_of(call.query) * _THOUSANDTHS // terms.bytes_per_token)
+    return max(0, inputs * _INPUT_TOKENS + (inputs - 1) * repeated - TEMPLATE_TOKENS)
+
+
+def _output_fields(body: HeldBody) -> list[tuple[str, str, object]]:
+    """Return the path, name and value of each field that decides the amount of output."""
+    found: list[tuple[str, str, object]] = []
+    for name in body.present(_OUTPUT_FIELDS):
+        value = body.value(name)
+        if name in _RANGES:
+            found.append((name, name, value))
+        elif isinstance(value, dict):
+            found += [(f"{name}/{key}", key, value[key]) for key in _RANGES if key in value]
+    return [each for each in found if each[2] is not None]
 
 
 def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) -> bool:
@@ -87,12 +137,9 @@ def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) ->
     return True
 
 
-def _whole(body: HeldBody, name: str, allowed: range) -> int | None:
-    """Return the value of a member, None without one."""
-    value = body.value(name)
-    if value is MISSING or value is None:
-        return None
+def _whole(path: str, value: object, allowed: range) -> int:
+    """Return the value of the field at `path`. Raises BadCall unless it is an allowed integer."""
     if type(value) is not int or value not in allowed:
-        text = f"{name} must be a whole number from {allowed[0]} to {allowed[-1]:,}"
-        raise BadCall(text, f"/{name}")
+        text = f"{path} must be a whole number from {allowed[0]} to {allowed[-1]:,}"
+        raise BadCall(text, f"/{path}")
     return value

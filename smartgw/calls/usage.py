@@ -9,6 +9,7 @@ from smartgw.callers.terms import CAPS, TokenWeights
 from smartgw.calls.event_stream import EventStream
 from smartgw.calls.member_reader import MemberReader
 from smartgw.calls.operations import CallFormat, EventStyle
+from smartgw.calls.output_counter import OutputCounter
 from smartgw.calls.plan import cost
 
 _USAGE: Final = (b"usage",)
@@ -79,6 +80,7 @@ class UsageReader:
         ended: the stream has told its end, so nothing that follows changes the cost.
         told: the host has told a usage, valid or not.
         known: the last valid one so far.
+        output: counts the generated text. None if the format has no output.
     """
 
     def __init__(self, call: CallFormat, *, streamed: bool, hides: bool = False) -> None:
@@ -86,6 +88,7 @@ class UsageReader:
         self.ended = False
         self.told = False
         self.known: TokenCounts | None = None
+        self.output = OutputCounter(call.style, streamed=streamed) if call.output else None
         self._valid = False
         self._call = call
         self._merged: dict[str, object] = {}
@@ -105,6 +108,8 @@ class UsageReader:
 
     def feed(self, payload: bytes) -> bytes:
         """Read the next part of the body. Return what the client gets now."""
+        if self.output is not None:
+            self.output.feed(payload)
         if self._events is not None:
             return self._events.feed(payload)
         assert self._members is not None
@@ -171,23 +176,40 @@ def _value(text: bytes | None) -> object:
 
 
 def settle(
-    usage: UsageReader | None, weights: TokenWeights, reserved: int, status: int, *, whole: bool
+    usage: UsageReader | None,
+    weights: TokenWeights,
+    reserved: int,
+    status: int,
+    *,
+    whole: bool,
+    prompt: int = 0,
+    answers: int = 1,
 ) -> Settled:
     """Return what a call costs that a host has got.
 
     Args:
-        usage: None for a call with a fixed price.
+        usage: None for a call with a fixed price, or without an answer.
         status: status of the answer, 0 without one.
         whole: the answer is complete.
+        prompt: the tokens that were reserved for the prompt.
+        answers: how many answers the call requested.
     """
-    tokens = None
-    if usage is not None:
-        tokens = usage.tokens if whole or usage.ended else None
-        if tokens is not None:
-            return Settled(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
+    output = None if usage is None else usage.output
+    tokens = usage.tokens if usage is not None and (whole or usage.ended) else None
+    if tokens is not None:
+        if answers > 1 and output is not None:
+            # llama.cpp reports the usage of only one of several answers.
+            output.flush()
+            tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
+        return Settled(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
     if whole and (400 <= status < 500 or status == 503) and not (usage and usage.told):
         # The host has refused the call.
         return Settled(1)
-    known = None if usage is None else usage.known
-    least = 0 if known is None else cost(weights, known.input, known.cached, known.output)
-    return Settled(max(reserved, least))
+    if usage is None:
+        return Settled(reserved)
+    known = usage.known or TokenCounts(prompt, 0, 0)
+    passed = known.output
+    if output is not None:
+        output.flush()
+        passed = max(passed, output.tokens)
+    return Settled(max(reserved, cost(weights, known.input, known.cached, passed)))

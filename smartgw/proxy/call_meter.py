@@ -21,7 +21,8 @@ from smartgw.calls.body_reader import BadCall
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.held_body import STEP, HeldBody
-from smartgw.calls.operations import find_operation, model_in, paths_of
+from smartgw.calls.layouts import PLAIN
+from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of
 from smartgw.calls.plan import plan
 from smartgw.calls.requested_model import is_form, requested_model
 from smartgw.calls.room import BodyRoom
@@ -29,7 +30,9 @@ from smartgw.calls.usage import UsageReader
 from smartgw.errors import Reason, counted
 from smartgw.plugins.body import too_large
 from smartgw.proxy.catalogues import Catalogues, content_type
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
+from smartgw.proxy.upstreams import target_of
+from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction, Sent
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
@@ -83,12 +86,13 @@ class CallMeter:
         if not isinstance(call, MeteredCall):
             return call
         exchange.call, terms = call, call.terms
+        call.paid = forwarded_operation(exchange.routed) == PAID
         if terms.max_body is not None and max(request.length, exchange.received) > terms.max_body:
             exchange.detail = too_large(terms.max_body)
             return Reason.BODY_TOO_LARGE
         if terms.llm is None:
             return None
-        if _names_model(request.target):
+        if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
             return _bad(exchange, BadCall("a query cannot name the model"))
         if call.format is None and terms.catalogue is None and not _hides_model(exchange):
             return None
@@ -107,11 +111,18 @@ class CallMeter:
             return None
         if terms.protocol is _HTTP:
             return MeteredCall(terms, 1, consumer)
-        operation = find_operation(terms, request.method, request.target)
+        # A forward has the upstream's path, so its sender says which operation it is.
+        operation = forwarded_operation(exchange.routed)
+        if operation is None:
+            operation = find_operation(terms, request.method, request.target)
         if operation is None:
             exchange.detail = f"the app has {paths_of(terms)}"
             return Reason.UNKNOWN_OPERATION
         named = model_in(terms, request.target)
+        target = _rewritten(exchange)
+        if target is not None:
+            operation = find_rewritten(terms, request.method, target, operation)
+            named = model_in(terms, target) or named
         if named is not None and not may_ask(consumer, named):
             exchange.detail = _OTHER_MODEL
             return Reason.NOT_ALLOWED
@@ -131,7 +142,9 @@ class CallMeter:
     def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
         """Begin to hold the body of a call."""
         is_json = call.format is not None or not is_form(content_type(exchange.request))
-        call.body, call.holding = HeldBody(is_json=is_json), True
+        layout = PLAIN if call.format is None else call.format.layout
+        call.body = HeldBody(is_json=is_json, layout=layout)
+        call.holding = True
         early, exchange.pending = exchange.pending or (), None
         for part in early:
             if (reason := self._take(exchange, call, part)) is not None:
@@ -252,7 +265,7 @@ class CallMeter:
 
     def reserve(self, exchange: Exchange, call: MeteredCall) -> bool:
         """Charge a call before a host gets it. Return False if it waits, or was refused."""
-        if call.asked:
+        if call.asked or call.paid:
             return True
         call.asked = True
         most = call.most
@@ -349,7 +362,8 @@ class CallMeter:
     def settle(self, exchange: Exchange, call: MeteredCall) -> None:
         """Give back what a call did not use, or charge what it used more."""
         self._release(exchange, call)
-        if exchange.forward is not None and exchange.reason is None:
+        reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
+        if exchange.forward is not None and reached_peer:
             call.attempts = 0  # the cluster that has it now charges it
         change = call.settle(exchange.status)
         if change and call.taken and call.charged is not None:
@@ -394,6 +408,11 @@ def _bad(exchange: Exchange, error: BadCall) -> Reason:
     assert exchange.call is not None
     exchange.call.pointer, exchange.detail = error.pointer, str(error)
     return Reason.BAD_CALL
+
+
+def _rewritten(exchange: Exchange) -> bytes | None:
+    """Return the target that the upstream gets, or None if it is the client's."""
+    return None if exchange.routed is None else target_of(exchange, exchange.routed)
 
 
 def _names_model(target: bytes) -> bool:

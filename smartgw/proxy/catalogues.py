@@ -14,7 +14,7 @@ from smartgw.models.salts import salts_of
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
-from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.routing.snapshot import Snapshot
 from smartgw.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw.transport.upstream.pool import Pools
@@ -122,14 +122,6 @@ class Catalogues:
         exchange.gap = exchange.gap or LLM_GAP
         exchange.routed = Routed(None, ())
         exchange.routed.deployed = self._deployed(catalogue_id, "", deployment, words[:2])
-
-    def called(self, deployed: DeployedCall, serving: VirtualHost) -> VirtualHost:
-        """Return the app whose limits and budgets count for a forwarded call (14.2).
-
-        That is its catalogue, unless this gateway knows none, or the deployment's app is off.
-        """
-        found = self._router.snapshot.app(deployed.catalogue_id)
-        return serving if found is None or serving.policy.state is not AppState.ACTIVE else found
 
     def _deployed(
         self, catalogue_id: str, model: str, deployment: Deployment, salts: Sequence[str]

@@ -17,6 +17,7 @@ from smartgw.proxy import edge
 from smartgw.proxy.authenticator import Authenticator, reaches_tenant
 from smartgw.proxy.call_meter import CallMeter
 from smartgw.proxy.catalogues import Catalogues
+from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.rate_limit import Limits
@@ -128,6 +129,9 @@ class Filters:
             deployment = noted.get(headers.DEPLOYMENT)
             if deployment is not None:
                 self.catalogues.receive(exchange, mark, deployment)
+            charge = noted.get(headers.CHARGE)
+            if charge is not None:
+                receive_charge(exchange, charge)
         if request.method in _REFUSED_METHODS:
             return Reason.METHOD_NOT_ALLOWED
         via = noted.get(headers.VIA)
@@ -190,10 +194,10 @@ class Filters:
             vhost = snapshot.public_app(mark.app_id)
             if vhost is None and (mark.inside or mark.by_route):
                 vhost = snapshot.app(mark.app_id)
+            if vhost is not None and exchange.routed is not None:
+                vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
-            if exchange.routed is not None and exchange.routed.deployed is not None:
-                vhost = self.catalogues.called(exchange.routed.deployed, vhost)
         elif exchange.hostname in snapshot.own:
             exchange.vhost = own
             # Whom the API charges (8.5), which other fields may not tell: proxies stand in them.

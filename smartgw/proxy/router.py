@@ -12,6 +12,7 @@ from typing import Final, cast
 from smartgw.errors import Reason
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.call_meter import for_host
+from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.load_balancer import FAILURES, pick
 from smartgw.routing.attempt_reasons import NO_HOST, NOBODY, OF_A_PEER, OURS, OUTCOMES
 from smartgw.routing.clusters import ClusterView, Mode
@@ -124,8 +125,12 @@ class Router:
             exchange.gap = policy.gap
         if mark is not None:
             self._obey(exchange, mark, view)
-            if routed is not None and routed.deployed is not None:
-                vhost = self.snapshot.app(mark.app_id) or vhost
+            if vhost.app_id != mark.app_id:
+                # The app that the client called is charged, and another app's hosts serve it.
+                vhost = self.table_of(exchange).app(mark.app_id)
+                if vhost is None:
+                    self._handler.give_up(exchange, Reason.NO_UPSTREAM)
+                    return
             self._ask(exchange, vhost if mark.hosts is None else vhost.part(mark.hosts))
             return
         seconds = policy.head if routed is None else routed.seconds or policy.head
@@ -333,8 +338,12 @@ class Router:
                 request = upstreams.changed(exchange, exchange.routed, self.base_domains)
             if asked.policy.sticky is not None and exchange.forward is None:
                 request = sticky.without_ours(request)
-            if call is not None and exchange.forward is None:
-                request, pending = for_host(call, request, pending)
+            if exchange.forward is None:
+                if call is not None:
+                    request, pending = for_host(call, request, pending)
+            elif (charge := charge_line(exchange)) is not None:
+                lines = [*request.lines, charge]
+                request = request.again(request.method, request.target, request.authority, lines)
             if exchange.trace is not None:
                 request = exchange.trace.sent(request)
             stream.send_request(exchange, request, pending)
@@ -519,6 +528,10 @@ class Router:
             self._end(exchange, Outcome.ANSWERED, spoke=True)
             return True
         told = parse(head.noted.get(headers.ANSWER), head.status)
+        call = exchange.call
+        if call is not None and call.format is None:
+            # The peer has charged a request that reached its host, so a retry is free.
+            call.paid = call.paid or told.failed is None or told.sent != b"none"
         if told.other_epoch:
             self._counters.epochs_differed += 1
         if told.failed is None:

@@ -38,10 +38,8 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     if found is None:
         routed.left = [HOSTS]
     else:
-        route, target = found.route, exchange.request.target
-        if route.strip_path and routed.target is None and target != b"*":
-            path, question, query = target.partition(b"?")
-            routed.target = behind(path, found.matched_segments) + question + query
+        route = found.route
+        routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
             routed.left = [route.to[0][0]]
         else:
@@ -53,6 +51,16 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     # A host must not get a reserved path from anyone (3.1), however it comes about.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
+
+
+def target_of(exchange: Exchange, routed: Routed) -> bytes | None:
+    """Return the target after plugins and `strip_path`, or None if it is the request's own."""
+    found = routed.found
+    target = exchange.request.target
+    if routed.target is not None or found is None or not found.route.strip_path or target == b"*":
+        return routed.target
+    path, question, query = target.partition(b"?")
+    return behind(path, found.matched_segments) + question + query
 
 
 def following(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:

@@ -137,11 +137,14 @@ class Routed:
             They do not pass as trailers either.
         withheld: the original lines of the headers from which credentials were removed for a
             tenant's app, or None. Only the platform's login services get these credentials.
+        charged_app: for a forward, the app that the client called if its sender names it, else "".
+        operation: for a forward, the name of the format or the price that its sender gives.
     """
 
     __slots__ = (
         *("added", "allow", "answer", "caller", "encoder", "found", "left", "most", "next_plugin"),
         *("deployed", "guarded", "guarded_in_response", "withheld"),
+        *("charged_app", "operation"),
         *("plugins", "received", "seconds", "target", "told", "held", "upstream"),
     )
 
@@ -166,3 +169,5 @@ class Routed:
         self.guarded: tuple[frozenset[bytes], ...] = ()
         self.guarded_in_response: tuple[frozenset[bytes], ...] = ()
         self.withheld: list[bytes] | None = None
+        self.charged_app = ""
+        self.operation = b""

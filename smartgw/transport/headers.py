@@ -40,6 +40,7 @@ TE: Final = NOTED + 5
 FORWARD: Final = NOTED + 6
 LINK: Final = NOTED + 7
 DEPLOYMENT: Final = NOTED + 8
+CHARGE: Final = NOTED + 9
 # Kinds of request fields that the gateway reads and passes on. REAL_IP comes from trusted proxies
 # only. TRACEPARENT is read by gateways that trace.
 ORIGIN: Final = KEPT
@@ -67,6 +68,7 @@ _READ = {
     b"x-smartgw-forward": FORWARD,
     b"x-smartgw-link": LINK,
     b"x-smartgw-deployment": DEPLOYMENT,
+    b"x-smartgw-charge": CHARGE,
     b"origin": ORIGIN,
     b"access-control-request-method": ASKED_METHOD,
     b"access-control-request-headers": ASKED_NAMES,

@@ -44,27 +44,25 @@ def test_cases(part: Part) -> None:
     assert [(name, got) for name, want, got in outcomes if got != want] == []
 
 
-def measured(value: Any) -> tuple[int, int, int, int]:
-    """Return bytes of text, bytes of files, numbers in lists and files, by the words of 14.13."""
-    text = coded = numbers = files = 0
+def measured(value: Any) -> tuple[int, int, int]:
+    """Return bytes of text, numbers in lists and files of a value whose format has no file data."""
+    text = numbers = files = 0
     if isinstance(value, str):
-        size = len(value.encode())
-        is_coded = value.startswith("data:") or value == "Q" * 300
-        return (0, size, 0, 0) if is_coded else (size, 0, 0, 0)
+        return len(value.encode()), 0, 0
     if isinstance(value, dict):
         text = sum(len(name.encode()) for name in value)
+        files = int(value.get("type") == "image")
         inner = [*value.values()]
     elif isinstance(value, list):
         inner = value
         numbers = sum(type(each) in (int, float) for each in value)
     else:
-        return 0, 0, 0, 0
+        return 0, 0, 0
     for each in map(measured, inner):
-        text, coded = text + each[0], coded + each[1]
-        numbers, files = numbers + each[2], files + each[3]
-    if isinstance(value, dict) and value.get("type") == "image":
-        return text, 0, numbers, files + 1
-    return text, coded, numbers, files
+        text += each[0]
+        numbers += each[1]
+        files += each[2]
+    return text, numbers, files
 
 
 @given(st.dictionaries(TEXT, VALUES, max_size=5), st.integers(1, 9), st.booleans(), st.booleans())
@@ -77,8 +75,8 @@ def test_a_prompt_is_measured_in_parts(
     for start in range(0, len(data), step):
         reader.feed(data[start : start + step])
     reader.finish()
-    text, coded, numbers, files = measured(body)
-    tokens = TEMPLATE_TOKENS + -(-(text + coded) // 2) + numbers + FILE_TOKENS * files
+    text, numbers, files = measured(body)
+    tokens = TEMPLATE_TOKENS + -(-text // 2) + numbers + FILE_TOKENS * files
     assert reader.prompt(LlmTerms()) == tokens
     for name, (start, end) in reader.members.items():
         assert json.loads(data[start:end]) == body[name.decode()]

@@ -52,7 +52,8 @@ def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
     terms = read_terms({"protocol": "llm", "llm": case["llm"]})
     assert terms is not None
     assert terms.llm is not None
-    call, body = FORMATS[f"/v1/{case['operation']}".encode()], HeldBody()
+    call = FORMATS[f"/v1/{case['operation']}".encode()]
+    body = HeldBody(layout=call.layout)
     most = read_budget(case["budget"]).smallest
     try:
         for start in range(0, len(data), step):

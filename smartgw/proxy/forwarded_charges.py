@@ -1,0 +1,77 @@
+"""Tells the cluster that serves a forwarded request what to charge for it (contract 14.12).
+
+A forward names the app whose hosts serve it and has the path that those hosts get. After a route
+or a rewrite, neither says what the client called, so the sender adds `x-smartgw-charge`. Like
+`x-smartgw-deployment`, the header is read only on a request with a valid forward token.
+"""
+
+from typing import Final
+from urllib.parse import quote, unquote
+
+from smartgw.calls.operations import FORMATS, CallFormat
+from smartgw.routing.policy import AppState
+from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.rules.routed import Routed
+from smartgw.transport.exchange import Exchange
+
+PAID: Final = 0
+"""The price of a request that another cluster has charged already."""
+_MAX_DIGITS: Final = 10
+"""Digits of the highest price."""
+
+
+def charge_line(exchange: Exchange) -> bytes | None:
+    """Return the header line for a forward, or None if the receiver does not need it.
+
+    The value is the percent-encoded app id, followed by the format or the price of a metered call.
+    """
+    vhost = exchange.vhost
+    asked = exchange.asked
+    call = exchange.call
+    assert vhost is not None
+    assert asked is not None
+    routed = exchange.routed
+    target = None if routed is None else routed.target
+    deployed = None if routed is None else routed.deployed
+    same_app = asked.app_id == vhost.app_id
+    if call is None:
+        if same_app or asked.policy.terms is None:
+            return None
+        operation = ""
+    elif call.paid:
+        operation = f" {PAID}"
+    elif target is None and (same_app or deployed is not None):
+        return None
+    else:
+        operation = f" {call.units if call.format is None else call.format.name}"
+    return f"x-smartgw-charge: {quote(vhost.app_id)}{operation}".encode()
+
+
+def receive_charge(exchange: Exchange, value: bytes) -> None:
+    """Record the value of `x-smartgw-charge` from a peer."""
+    app_id, _, operation = value.partition(b" ")
+    routed = exchange.routed = exchange.routed or Routed(None, ())
+    routed.charged_app = unquote(app_id.decode("latin-1"))
+    routed.operation = operation
+
+
+def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
+    """Return the format or the price that the sender of a forward gives, or None."""
+    if routed is None or not routed.operation:
+        return None
+    if routed.operation.isdigit() and len(routed.operation) <= _MAX_DIGITS:
+        return int(routed.operation)
+    return FORMATS.get(b"/v1/" + routed.operation)
+
+
+def charged_app(routed: Routed, serving: VirtualHost, snapshot: Snapshot) -> VirtualHost | None:
+    """Return the app whose limits and budgets apply to a forward that `serving` is to serve.
+
+    Returns:
+        None if this gateway does not know that app yet. It must then refuse the request, which
+        would otherwise be free.
+    """
+    app_id = routed.charged_app if routed.deployed is None else routed.deployed.catalogue_id
+    if not app_id or serving.policy.state is not AppState.ACTIVE:
+        return serving  # an inactive app refuses the request with its own reason
+    return snapshot.app(app_id)
