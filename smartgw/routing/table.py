@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.problems.sharded import ShardedDict
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.reserved import Reserved, default_label
@@ -490,7 +491,9 @@ class RoutingTable:
     def _is_multi_tenant(self, app_count: int) -> bool:
         if len(self._apps_of_tenant) != 1:
             return bool(self._apps_of_tenant)
-        return len(next(iter(self._apps_of_tenant.values()))) < app_count
+        tenant = next(iter(self._apps_of_tenant))
+        # Apps without a tenant belong to the default one.
+        return tenant != DEFAULT_TENANT and len(self._apps_of_tenant[tenant]) < app_count
 
     def _label(self, draft: _Draft, label: bytes) -> None:
         """Assign a label to its registered app, else to the app with this default label (3.3)."""

@@ -57,11 +57,11 @@ def basic(password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"anna:{password}".encode()).decode()}
 
 
-@pytest.mark.parametrize("tenant", [None, "acme"])
+@pytest.mark.parametrize("tenant", [None, "acme", "default"])
 async def test_a_single_tenant_keeps_the_full_capacity(tenant: str | None) -> None:
     async with running(limits={"requests": 100}) as gateway:
         for number in range(100):
-            gateway.put_app(f"app{number}", tenant)
+            gateway.put_app(f"app{number}", None if tenant == "default" and number else tenant)
         assert {await gateway.send(f"app{number}") for number in range(100)} == {ADMITTED}
 
 
