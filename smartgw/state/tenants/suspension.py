@@ -32,7 +32,8 @@ def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
     if author is None or author.rights.tenants is None:
         return
     for key, record in change.items():
-        for version in filter(None, (desired.record(key), record)):
+        versions = [one for one in (desired.record(key), record) if one is not None]
+        for version in versions:
             for tenant in author.rights.tenants.intersection(tenants_of(desired, version)):
                 if desired.is_tenant_suspended(tenant):
                     raise TenantSuspended(tenant)
