@@ -15,6 +15,8 @@ LISTENERS = {
     "http": "to accept from",
     "https": "to accept TLS from",
     "links": "for links of peers",
+    "edge": "for requests from an edge proxy",
+    "trusted": "for callers inside the platform",
 }
 HELP = "carry traffic for `smartgw serve`, which starts it by itself"
 EXAMPLES = "Nobody else needs it."
