@@ -85,6 +85,7 @@ MODULES = (
     "smartgw.proxy.app_tokens",
     "smartgw.proxy.authenticator",
     "smartgw.proxy.call_meter",
+    "smartgw.proxy.credential_watch",
     "smartgw.proxy.filters",
     "smartgw.proxy.forwarded_charges",
     "smartgw.transport.headers",

@@ -58,6 +58,35 @@ class Consumer:
         return self.models != _ALL_MODELS
 
 
+class ValidCredential:
+    """What is needed to check later that a verified key or token is still valid.
+
+    Attributes:
+        ends: when it expires, in Unix seconds. None: never.
+        digest: SHA-256 of an API key's text. Empty for tokens and forwarded requests.
+        issuer: the issuer of a token, empty for an API key.
+        kid: the id of the issuer's key that signed the token, if the token names one.
+        signer: the `IssuerKey.material` of that key.
+    """
+
+    __slots__ = ("digest", "ends", "issuer", "kid", "signer")
+
+    def __init__(
+        self,
+        ends: float | None,
+        *,
+        digest: str = "",
+        issuer: str = "",
+        kid: str | None = None,
+        signer: str = "",
+    ) -> None:
+        self.ends = ends
+        self.digest = digest
+        self.issuer = issuer
+        self.kid = kid
+        self.signer = signer
+
+
 @dataclass(frozen=True, slots=True)
 class CallerRefusal:
     """Why a caller may not go on. Only `NOT_ALLOWED` has a detail."""

@@ -43,10 +43,14 @@ class KeysRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class IssuerKey:
-    """One public key, and the algorithms that count with it."""
+    """One public key, and the algorithms that count with it.
+
+    `material` is equal for equal keys, so that a replaced key is noticed even if its id stays.
+    """
 
     algorithms: frozenset[str]
     verify: Verify
+    material: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +143,8 @@ def _key(jwk: Mapping[str, object]) -> IssuerKey | None:
     told = jwk.get("alg")
     if told is not None:
         found = found & {ED25519 if told == "Ed25519" else str(told)}
-    return IssuerKey(found, verify) if found else None
+    material = " ".join(str(jwk.get(name, "")) for name in ("n", "e", "x", "y"))
+    return IssuerKey(found, verify, material) if found else None
 
 
 def _rsa(key: rsa.RSAPublicKey) -> Verify:

@@ -413,11 +413,8 @@ class LocalDataPlane:
         self.take_keys({key_id: desired.api_key(key_id) for key_id in key_ids})
 
     def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
-        """Apply changed and removed API keys. WebSockets of revoked ones are closed (14.5)."""
+        """Apply changed and removed API keys. Requests that they no longer allow end (14.5)."""
         self._callers.take_keys(changes)
-        ended = {key_id for key_id, key in changes.items() if key is None or key.revoked}
-        if ended:
-            self._listening.send_away_callers(ended)
 
     def doubt_access(self, stale: bool) -> None:
         """Say whether it is too long ago that anyone knew who may call (14.21)."""

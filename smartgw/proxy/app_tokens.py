@@ -10,7 +10,7 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol
 
-from smartgw.callers.consumer import CallerRefusal, Consumer
+from smartgw.callers.consumer import CallerRefusal, Consumer, ValidCredential
 from smartgw.callers.key_set import NO_KEYS, KeysRefused, parse_keys
 from smartgw.callers.terms import AppTerms
 from smartgw.callers.tokens import (
@@ -71,10 +71,11 @@ class _KnownIssuer:
 class _Verified:
     """A good token. `consumer`: who it was for an app with these `terms`, which it mostly is."""
 
-    __slots__ = ("caller", "consumer", "optional", "terms")
+    __slots__ = ("caller", "consumer", "credential", "optional", "terms")
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, credential: ValidCredential) -> None:
         self.caller = caller
+        self.credential = credential
         self.terms: AppTerms | None = None
         self.optional = False
         self.consumer: Consumer | CallerRefusal | None = None
@@ -168,6 +169,7 @@ class AppTokens:
         if isinstance(consumer, CallerRefusal):
             return consumer
         exchange.consumer = consumer
+        exchange.credential = verdict.credential
         return None
 
     def _judge(self, token: str, digest: bytes) -> _Verified | Refusal:
@@ -177,10 +179,29 @@ class AppTokens:
             return caller
         if len(self._verified) >= _MAX_KNOWN:
             self._verified.clear()
-        verified = self._verified[digest] = _Verified(caller)
+        found = claimed(token)
+        assert not isinstance(found, Refusal)
+        signer = issuers[caller.issuer].keys.find(found.kid)
+        assert signer is not None
+        credential = ValidCredential(
+            caller.ends, issuer=caller.issuer, kid=found.kid, signer=signer.material
+        )
+        verified = self._verified[digest] = _Verified(caller, credential)
         return verified
 
     # ---- the keys of issuers ----
+
+    def is_trusted(self, credential: ValidCredential) -> bool:
+        """Return whether the key that signed a token is still one of a configured issuer.
+
+        This also refreshes the issuer's keys, because open streams may be the only traffic.
+        """
+        known = self._issuers.get(credential.issuer)
+        if known is None:
+            return False
+        self._refresh(known, time.monotonic())
+        key = known.issuer.keys.find(credential.kid)
+        return key is not None and key.material == credential.signer
 
     def _refresh(self, issuer: _KnownIssuer, now: float) -> None:
         if now >= issuer.asked_at + FRESH_SECONDS:

@@ -7,13 +7,21 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from smartgw.callers.consumer import WRONG_KIND, CallerRefusal, Consumer, ConsumerKind, is_for
+from smartgw.callers.consumer import (
+    WRONG_KIND,
+    CallerRefusal,
+    Consumer,
+    ConsumerKind,
+    ValidCredential,
+    is_for,
+)
 from smartgw.callers.credentials import SUBPROTOCOL, ShownCredential, has_key, shown, without_keys
 from smartgw.callers.issued_tokens import IssuedTokens
 from smartgw.callers.keys import (
     DEFAULT_TENANT,
     PREFIX,
     ApiKey,
+    digest_of,
     end_of,
     id_in,
     judge_key,
@@ -23,9 +31,8 @@ from smartgw.callers.scopes import EVERYTHING, may_use
 from smartgw.callers.terms import AppTerms
 from smartgw.errors import Reason
 from smartgw.field_names import LINE_NAMES
-from smartgw.plugins import consumers
-from smartgw.routing.snapshot import VirtualHost
-from smartgw.rules.routed import Routed
+from smartgw.proxy.credential_watch import CredentialWatch, requires_caller
+from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import RequestHead
@@ -50,13 +57,13 @@ _OUT_OF_SCOPE: Final = CallerRefusal(
 
 
 class _ValidText:
-    """The text of a key that has opened an app. `ends` is in Unix seconds."""
+    """The text of a key that has opened an app."""
 
-    __slots__ = ("consumer", "ends", "scopes")
+    __slots__ = ("consumer", "credential", "scopes")
 
-    def __init__(self, key: ApiKey, consumer: Consumer, ends: float | None) -> None:
+    def __init__(self, key: ApiKey, consumer: Consumer, text: str) -> None:
         self.consumer = consumer
-        self.ends = ends
+        self.credential = ValidCredential(end_of(key, text), digest=digest_of(text))
         self.scopes = None if EVERYTHING in key.scopes else key.scopes
 
 
@@ -66,10 +73,12 @@ class Authenticator:
     Attributes:
         source: where the keys of issuers come from, None without any.
         stale: the shared state is so old that nobody knows who may call (14.21).
+        watch: ends open requests when their credential is no longer valid.
     """
 
-    def __init__(self, handler: ExchangeHandler) -> None:
+    def __init__(self, handler: ExchangeHandler, snapshot: Callable[[], Snapshot]) -> None:
         self._handler = handler
+        self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
         self._then: Then = self._go_on
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # What was judged before, for clients repeat their fields and show one key many times.
@@ -93,11 +102,12 @@ class Authenticator:
 
     async def stop(self) -> None:
         """Give up all questions about issuers."""
+        self.watch.stop()
         if self._tokens is not None:
             await self._tokens.stop()
 
     def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
-        """Apply changed and removed API keys."""
+        """Apply changed and removed API keys, also to open requests."""
         if changes:
             self._opened.clear()
         for key_id, key in changes.items():
@@ -105,6 +115,7 @@ class Authenticator:
                 self._keys.pop(key_id, None)
             else:
                 self._keys[key_id] = key, key.consumer
+        self.watch.take_keys(changes)
 
     def settle(self, exchange: Exchange, terms: AppTerms | None) -> Reason | FilterAction | None:
         """Settle who calls an app with these terms, or of which nothing is said."""
@@ -113,7 +124,7 @@ class Authenticator:
         if terms is None or not terms.asks:
             if terms is not None and self.stale and terms.closed:
                 return Reason.ACCESS_UNKNOWN
-            if not _has_door(exchange.routed):
+            if not requires_caller(exchange.routed):
                 self._keep_ours(exchange)
                 return None
             terms = _ANY
@@ -201,12 +212,8 @@ class Authenticator:
 
         return claimed_consumer(credential, {one.issuer: "session" in one.roles for one in issuers})
 
-    def is_revoked(self, consumer: Consumer | None) -> bool:
-        """Return whether a caller's key was revoked since it was judged."""
-        if consumer is None or consumer.kind is not ConsumerKind.KEY:
-            return False
-        key, _ = self._keys.get(consumer.name, (None, None))
-        return key is None or key.revoked is not None
+    def _is_trusted(self, credential: ValidCredential) -> bool:
+        return self._tokens is not None and self._tokens.is_trusted(credential)
 
     def foresee(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
         """Return why a caller with this key may not call the app, or None.
@@ -236,7 +243,8 @@ class Authenticator:
         assert vhost is not None
         asked = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
         valid = self._opened.get(asked)
-        if valid is None or (valid.ends is not None and time.time() >= valid.ends):
+        ends = None if valid is None else valid.credential.ends
+        if valid is None or (ends is not None and time.time() >= ends):
             judged = self._judge(exchange, text.decode("ascii"), asked[1], asked[2])
             if not isinstance(judged, _ValidText):
                 return judged
@@ -244,6 +252,7 @@ class Authenticator:
                 self._opened.clear()
             valid = self._opened[asked] = judged
         exchange.consumer = valid.consumer
+        exchange.credential = valid.credential
         if valid.scopes is not None and not may_use(valid.scopes, request.method, request.target):
             return _OUT_OF_SCOPE
         return None if optional or terms.keys else WRONG_KIND
@@ -257,7 +266,7 @@ class Authenticator:
         if known is None or refusal == _UNAUTHORIZED:
             return _UNAUTHORIZED
         key, exchange.consumer = known
-        return refusal or _ValidText(key, known[1], end_of(key, text))
+        return refusal or _ValidText(key, known[1], text)
 
     def _hold(self, exchange: Exchange, terms: AppTerms | None) -> CallerRefusal | None:
         """Hold what another gateway says of the caller against our own records (14.2)."""
@@ -272,6 +281,7 @@ class Authenticator:
                 return _UNAUTHORIZED
             if key.revoked is not None:
                 return CallerRefusal(Reason.CREDENTIAL_REVOKED)
+            exchange.credential = ValidCredential(key.expires)
         exchange.consumer = consumer
         if terms is None or not terms.asks:
             self._keep_ours(exchange)
@@ -292,6 +302,8 @@ class Authenticator:
 
     def _told(self, exchange: Exchange, refusal: CallerRefusal | None) -> Reason | None:
         if refusal is None:
+            if exchange.credential is not None:
+                self.watch.add(exchange)
             return None
         exchange.detail = refusal.detail
         return refusal.reason
@@ -306,13 +318,6 @@ def reaches_tenant(vhost: VirtualHost) -> bool:
         return True
     terms = vhost.policy.terms
     return terms is not None and terms.catalogue is not None
-
-
-def _has_door(routed: Routed | None) -> bool:
-    """Return whether a plugin of the request asks who calls."""
-    if routed is None:
-        return False
-    return any([plugin.name == consumers.NAME for plugin in routed.plugins])
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":

@@ -68,7 +68,7 @@ class Filters:
         self._router = router
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
-        self.callers = Authenticator(handler)
+        self.callers = Authenticator(handler, lambda: router.snapshot)
         self.plugins = PluginRunner(handler, router.pools.dialler, lambda: self.limits.store)
         self.catalogues = Catalogues(settings, router)
         self.calls = CallMeter(settings, handler, self.limits.meter, self.catalogues, router.go_on)

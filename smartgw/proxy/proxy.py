@@ -63,6 +63,7 @@ class Proxy(ExchangeHandler):
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
         self._calls = self.filters.calls
+        self._credentials = self.filters.callers.watch
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
@@ -118,6 +119,12 @@ class Proxy(ExchangeHandler):
 
     def resume(self, exchange: Exchange, reason: Reason | None) -> None:
         reason = reason or exchange.failure
+        if reason is None and exchange.credential is not None:
+            # The credential may have expired since the last periodic check.
+            refusal = self._credentials.refusal(exchange)
+            if refusal is not None:
+                reason = refusal.reason
+                exchange.detail = refusal.detail
         if reason is None:
             self._filter(exchange, exchange.next_filter)
         else:
@@ -403,8 +410,7 @@ class Proxy(ExchangeHandler):
     def switch(self, exchange: Exchange, head: ResponseHead, stream: UpstreamStream) -> None:
         """Relay bytes after a valid 101 response.
 
-        Answer 502 if it does not match the request (3.6), and 401 if the caller's key was revoked
-        while the host was asked: nobody would close this WebSocket later (14.5).
+        Answer 502 if it does not match the request (3.6).
         """
         if exchange.upgrade is None or not confirms(exchange, head):
             self.upstream_failed(
@@ -412,8 +418,6 @@ class Proxy(ExchangeHandler):
                 Reason.UPGRADE_FAILED if exchange.upgrade else Reason.UPSTREAM_MALFORMED,
                 "101 without a matching upgrade",
             )
-        elif self.filters.callers.is_revoked(exchange.consumer):
-            self.give_up(exchange, Reason.CREDENTIAL_REVOKED)
         elif self.router.is_answer(exchange, head):
             routed = exchange.routed
             if routed is not None and routed.plugins:
@@ -517,6 +521,8 @@ class Proxy(ExchangeHandler):
         # First what would be lost for good if anything below failed.
         if exchange.link is not None:
             exchange.link.done(exchange)
+        if exchange.credential is not None:
+            self._credentials.remove(exchange)
         if exchange.admitted:
             self.filters.leave(exchange)
         if exchange.call is not None:

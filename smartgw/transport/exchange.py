@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.admission.budgets import identity_key
 from smartgw.admission.callers import caller_of
 from smartgw.admission.limit_fields import LimitFields
-from smartgw.callers.consumer import Consumer
+from smartgw.callers.consumer import Consumer, ValidCredential
 from smartgw.calls.call import MeteredCall
 from smartgw.errors import Reason
 from smartgw.routing.clusters import ClusterView
@@ -197,6 +197,25 @@ class UpstreamStream(ABC):
     @abstractmethod
     def dismissed(self) -> None:
         """Forget the transport that was passed on, because it has closed."""
+
+
+class UpgradedConnection(ABC):
+    """A connection that relays bytes after a 101 response."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+
+    @abstractmethod
+    def go_away(self) -> None:
+        """Send a WebSocket client a close frame."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close both sides."""
 
 
 _MOST_FAILING = 4_096
@@ -455,6 +474,8 @@ class Exchange:
         side: the old or the new rules, None unless its app is in a rollout (16.10).
         call: what the request costs, None where the app's record says nothing of that (14.12).
         consumer: who calls, None if only the address is known (14.2).
+        credential: the key or token that authorized the request, or None.
+        relay: the upgraded connection that the request has become, or None.
         subprotocol: the subprotocol in which a browser has shown its credential, else empty.
     """
 
@@ -467,6 +488,7 @@ class Exchange:
         "client",
         "consumer",
         "course",
+        "credential",
         "detail",
         "downstream",
         "failure",
@@ -487,6 +509,7 @@ class Exchange:
         "preflight",
         "reason",
         "received",
+        "relay",
         "request",
         "request_done",
         "request_id",
@@ -520,6 +543,8 @@ class Exchange:
         self.client = downstream.client_address.peer
         self.call: MeteredCall | None = None
         self.consumer: Consumer | None = None
+        self.credential: ValidCredential | None = None
+        self.relay: UpgradedConnection | None = None
         self.subprotocol = b""
         self.view: ClusterView | None = None
         self.mark: ForwardToken | None = None

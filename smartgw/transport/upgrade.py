@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.transport.exchange import UpgradedConnection
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.websocket import GOING_AWAY, FrameTracker
 
@@ -140,13 +141,10 @@ class WebSocketUp(RelayEnd):
             self._frames.closing = True
 
 
-class Relay:
-    """A pair of relay ends. Each received byte extends `deadline`.
+class Relay(UpgradedConnection):
+    """A pair of relay ends. Each received byte extends `deadline`."""
 
-    `key_id`: the API key that opened it, or empty.
-    """
-
-    __slots__ = ("_deadlines", "_idle", "_loop", "_on_closed", "deadline", "down", "key_id", "up")
+    __slots__ = ("_deadlines", "_idle", "_loop", "_on_closed", "deadline", "down", "up")
 
     def __init__(
         self,
@@ -170,7 +168,11 @@ class Relay:
         self.up = WebSocketUp(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
         self.down.other, self.up.other = self.up, self.down
         self.deadline = loop.time() + idle
-        self.key_id = ""
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._on_closed is None
 
     def join(self, down: asyncio.BaseTransport, up: asyncio.BaseTransport) -> None:
         """Start to relay between two transports."""

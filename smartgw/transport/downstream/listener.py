@@ -6,12 +6,11 @@ It also keeps the set of open connections, to close them when the gateway stops.
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors, memory
 from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
-from smartgw.callers.consumer import ConsumerKind
 from smartgw.calls.room import BodyRoom
 from smartgw.routing.forward_tokens import Keyring
 from smartgw.transport.client_address import ClientAddress
@@ -187,9 +186,7 @@ class Listener(Timing):
             self._relay_ended,
             websocket=exchange.upgrade == b"websocket",
         )
-        consumer = exchange.consumer
-        if consumer is not None and consumer.kind is ConsumerKind.KEY:
-            relay.key_id = consumer.name
+        exchange.relay = relay
         self.handler.counters.relays += 1
         self.relays.add(relay)
         self.watch.discard(connection)
@@ -234,12 +231,6 @@ class Listener(Timing):
             connection.close_idle()
         for relay in list(self.relays):
             relay.go_away()
-
-    def send_away_callers(self, key_ids: Collection[str]) -> None:
-        """Close the WebSockets that were opened with these API keys."""
-        for relay in [relay for relay in self.relays if relay.key_id in key_ids]:
-            relay.go_away()
-            relay.close()
 
     def cut_short(self) -> None:
         """Abort all but streams and calls of models."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+from typing import Any
 
 import pytest
 
@@ -12,7 +14,7 @@ from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.raw_peer import Forwarder
-from tests.support.servers import free_port
+from tests.support.servers import PATIENCE, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
 IDS = ("c1", "c2", "c3")
@@ -21,7 +23,10 @@ INSIDE = {one: free_port() for one in IDS}
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
-    listen = {one: {"listen": {"trusted": [f"127.0.0.1:{INSIDE[one]}"]}} for one in IDS}
+    listen: dict[str, Any] = {
+        one: {"listen": {"trusted": [f"127.0.0.1:{INSIDE[one]}"]}} for one in IDS
+    }
+    listen["c3"]["processes"] = {"workers": 2}
     folder = tmp_path_factory.mktemp("callers")
     with Federation(folder, IDS, jetstream=True, settings=listen) as three:
         yield three
@@ -69,6 +74,57 @@ def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
     for client in clients:
         assert client.rest().startswith(b"\x88")
         client.close()
+
+
+def stream(connection: Connection, request: Request) -> None:
+    """Open a WebSocket or an event stream, and keep it open."""
+    if request.one("upgrade"):
+        accept(connection, request)
+    elif request.one("accept"):
+        head = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked"
+        connection.send(head + b"\r\n\r\n9\r\ndata: 1\n\n\r\n")
+    else:
+        connection.reply()
+        return
+    connection.ended(3 * PATIENCE)
+
+
+@pytest.mark.parametrize("how", ["revoke", "rotate", "narrow"])
+def test_streams_end_with_their_key_in_all_clusters(three: Federation, how: str) -> None:
+    """14.5: at the owner and across forwards, also at a gateway with two workers."""
+    app = f"stream-{how}"
+    first = three.gateways["c1"]
+    register(first, app, callers=["keys"])
+    for one in IDS:
+        three.host(one, app, each(stream))
+    key_id, key = make_key(first, app)
+    hostname = three.hostname(app)
+    header = f"X-Api-Key: {key}"
+    events = f"GET / HTTP/1.1\r\nHost: {hostname}\r\nAccept: text/event-stream\r\n"
+    websocket = HANDSHAKE.format(hostname=hostname)[:-2]
+
+    def open_stream(gateway: Gateway, head: str) -> bool:
+        client = gateway.downstream()
+        client.send(f"{head}{header}\r\n\r\n".encode())
+        if client.head().status in (101, 200):
+            clients.append(client)
+            return True
+        client.close()
+        return False
+
+    clients: list[Downstream] = []
+    for gateway in three.gateways.values():
+        for head in (events, websocket) * 3:
+            wait_until(partial(open_stream, gateway, head))
+    if how == "revoke":
+        change_key(first, "DELETE", key_id)
+    elif how == "rotate":
+        change_key(first, "POST", f"{key_id}/rotate", {"overlap": 1})
+    else:
+        change_key(first, "PUT", key_id, {"apps": ["other"]})
+    for client in clients:
+        with client:
+            assert client.closed()
 
 
 def test_a_caller_inside_the_platform_is_one_everywhere(three: Federation) -> None:

@@ -167,19 +167,6 @@ async def test_the_host_learns_the_caller_but_never_the_key(proxy: InProcessProx
     assert not any(key.encode() in line for one in received for line in one.request.lines)
 
 
-async def test_revocation_is_visible_to_requests_in_progress(proxy: InProcessProxy) -> None:
-    is_revoked = proxy.authenticator.is_revoked
-    consumer = Consumer(ConsumerKind.KEY, ANN)
-    proxy.put_key("ann", "shop")
-    assert not is_revoked(consumer)
-    proxy.put_key("ann", "shop", revoked=1.0)
-    assert is_revoked(consumer)
-    proxy.authenticator.take_keys({ANN: None})
-    assert is_revoked(consumer)
-    assert not is_revoked(Consumer(ConsumerKind.TOKEN, ANN, ISSUER))
-    assert not is_revoked(None)
-
-
 def forwarded(
     proxy: InProcessProxy, consumer: Consumer | None, key: str = "", *, inside: bool = False
 ) -> Exchange:

@@ -1,0 +1,186 @@
+"""Open requests end when their key or token is no longer valid (contract 14.5)."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, cast
+
+import pytest
+
+from smartgw.callers.keys import digest_of
+from smartgw.config.fields import AuthConfig
+from smartgw.errors import Reason
+from smartgw.proxy.app_tokens import FRESH_SECONDS
+from smartgw.transport.exchange import Exchange
+from tests.support.api import issuer as issuing
+from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
+from tests.support.state_stores import until
+
+ISSUER = {"issuer": issuing.NAME, "jwks_url": "https://platform.example/jwks", "roles": ["caller"]}
+BUYERS = {"issuer": issuing.NAME, "role": "buyer"}
+ADMINS = {"issuer": issuing.NAME, "role": "admin"}
+PROMPT = b'{"model":"parrot","messages":[]}'
+
+
+class KeySource:
+    content = issuing.key_set("k1")
+
+    async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
+        return self.content, True
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    return Clock(monkeypatch)
+
+
+@pytest.fixture
+async def proxy(clock: Clock) -> AsyncIterator[InProcessProxy]:
+    proxy = InProcessProxy(auth={"skew": 0, "issuer": [ISSUER]})
+    proxy.authenticator.source = KeySource()
+    proxy.put_app("shop", callers=["keys", BUYERS])
+    proxy.put_app("gpu")
+    models = {"parrot": [{"id": "a", "app": "gpu"}]}
+    proxy.put_app("chat", callers=["keys"], catalogue={"models": models})
+    yield proxy
+    await proxy.authenticator.stop()
+
+
+async def opened(proxy: InProcessProxy, credential: str) -> Exchange:
+    """Return a request that has reached a host, which never responds."""
+    exchange = proxy.exchange("shop", bearer(credential))
+    proxy.proxy.accept(exchange)
+    assert await proxy.outcome(exchange) == ADMITTED
+    return exchange
+
+
+def held_call(proxy: InProcessProxy, key: str) -> Exchange:
+    """Return a model call whose body has not arrived yet."""
+    headers = {**bearer(key), "Content-Length": str(len(PROMPT))}
+    exchange = proxy.exchange("chat", headers, request="POST /v1/chat/completions")
+    exchange.request_done = False
+    proxy.proxy.accept(exchange)
+    assert not exchange.over
+    return exchange
+
+
+def send_prompt(proxy: InProcessProxy, exchange: Exchange) -> None:
+    proxy.proxy.body(exchange, PROMPT)
+    proxy.proxy.body_end(exchange, [])
+
+
+async def ended(exchange: Exchange) -> Reason | None:
+    await until(lambda: exchange.over)
+    return exchange.reason
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"revoked": 1.0}, Reason.CREDENTIAL_REVOKED),
+        ({"expires": 1.0}, Reason.CREDENTIAL_EXPIRED),
+        ({"secret": "y"}, Reason.CREDENTIAL_EXPIRED),
+        ({"tenant": "rival"}, Reason.UNAUTHORIZED),
+        ({"scopes": ("POST /orders",)}, Reason.NOT_ALLOWED),
+        ({"labels": (("team", "a"),)}, None),
+    ],
+)
+async def test_a_changed_key_ends_only_the_requests_that_it_no_longer_allows(
+    proxy: InProcessProxy, change: dict[str, Any], reason: Reason | None
+) -> None:
+    exchange = await opened(proxy, proxy.put_key("ann", "shop"))
+    other = await opened(proxy, proxy.put_key("bob", "shop"))
+    proxy.put_key("ann", "shop", **change)
+    assert (exchange.over, exchange.reason) == (reason is not None, reason)
+    assert not other.over
+
+
+async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) -> None:
+    key = proxy.put_key("ann", "shop", "chat")
+    request = await opened(proxy, key)
+    call = held_call(proxy, key)
+    proxy.put_key("ann", "shop")
+    assert (call.reason, request.over) == (Reason.NOT_ALLOWED, False)
+    proxy.authenticator.take_keys({key_id_of("ann"): None})
+    assert request.reason is Reason.CREDENTIAL_REVOKED
+
+
+async def test_only_the_old_text_ends_after_a_rotation(proxy: InProcessProxy, clock: Clock) -> None:
+    text = proxy.put_key("ann", "shop")
+    old = await opened(proxy, text)
+    overlap = digest_of(text), clock.now + 10
+    new = await opened(proxy, proxy.put_key("ann", "shop", secret="y", before=overlap))
+    assert not old.over
+    clock.advance(10)
+    assert await ended(old) is Reason.CREDENTIAL_EXPIRED
+    assert not new.over
+
+
+async def test_an_extended_key_keeps_its_requests(proxy: InProcessProxy, clock: Clock) -> None:
+    extended = await opened(proxy, proxy.put_key("ann", "shop", expires=clock.now + 10))
+    expiring = await opened(proxy, proxy.put_key("bob", "shop", expires=clock.now + 10))
+    proxy.put_key("ann", "shop", expires=clock.now + 100)
+    clock.advance(10)
+    assert await ended(expiring) is Reason.CREDENTIAL_EXPIRED
+    assert not extended.over
+
+
+async def test_a_held_call_is_authorized_again_before_it_leaves(
+    proxy: InProcessProxy, clock: Clock
+) -> None:
+    valid = held_call(proxy, proxy.put_key("ann", "chat"))
+    expired = held_call(proxy, proxy.put_key("bob", "chat", expires=clock.now + 1))
+    narrowed = held_call(proxy, proxy.put_key("eve", "chat"))
+    proxy.put_key("eve", "chat", models=("other",))
+    clock.advance(1)
+    for call in (valid, expired, narrowed):
+        send_prompt(proxy, call)
+    assert (expired.reason, narrowed.reason) == (Reason.CREDENTIAL_EXPIRED, Reason.NOT_ALLOWED)
+    assert await proxy.outcome(valid) == ADMITTED
+    proxy.put_key("ann", "chat", models=("other",))
+    assert valid.reason is Reason.NOT_ALLOWED
+
+
+async def test_a_token_expires(proxy: InProcessProxy, clock: Clock) -> None:
+    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"], exp=clock.now + 10))
+    clock.advance(10)
+    assert await ended(exchange) is Reason.CREDENTIAL_EXPIRED
+
+
+async def test_a_withdrawn_signing_key_is_noticed_without_new_requests(
+    proxy: InProcessProxy, clock: Clock
+) -> None:
+    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"]))
+    cast("KeySource", proxy.authenticator.source).content = issuing.key_set("k2")
+    clock.advance(FRESH_SECONDS)
+    assert await ended(exchange) is Reason.UNAUTHORIZED
+
+
+async def test_an_issuer_is_removed(proxy: InProcessProxy) -> None:
+    exchange = await opened(proxy, issuing.token("caller", roles=["buyer"]))
+    proxy.authenticator.configure(AuthConfig())
+    assert await ended(exchange) is Reason.UNAUTHORIZED
+
+
+async def test_an_app_stops_admitting_some_callers(proxy: InProcessProxy) -> None:
+    admin = await opened(proxy, issuing.token("caller", roles=["buyer", "admin"]))
+    buyer = await opened(proxy, issuing.token("caller", roles=["buyer"]))
+    key = await opened(proxy, proxy.put_key("ann", "shop"))
+    proxy.put_app("shop", callers=[ADMINS])
+    assert [await ended(buyer), await ended(key)] == [Reason.NOT_ALLOWED] * 2
+    assert not admin.over
+
+
+async def test_an_app_moves_to_another_tenant(proxy: InProcessProxy) -> None:
+    exchange = await opened(proxy, proxy.put_key("ann", "shop"))
+    proxy.put_app("shop", "rival", callers=["keys"])
+    assert await ended(exchange) is Reason.UNAUTHORIZED
+
+
+async def test_requests_start_no_tasks_and_are_forgotten(proxy: InProcessProxy) -> None:
+    key = proxy.put_key("ann", "shop")
+    tasks = asyncio.all_tasks()
+    exchanges = [await opened(proxy, key) for _ in range(5)]
+    assert asyncio.all_tasks() == tasks
+    for exchange in exchanges:
+        proxy.proxy.downstream_lost(exchange)
+    assert not proxy.authenticator.watch._open
