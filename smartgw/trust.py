@@ -6,7 +6,7 @@ that the operator enrolled.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from smartgw.problems.problem import PartFault, ProblemId
@@ -32,6 +32,7 @@ class Trust:
         self._cluster = cluster
         self._file = None if path is None else EnrolmentFile(path)
         self._stored: dict[str, Enrolment] = {}
+        self._all_stored: list[Enrolment] = []
         self._declare = declare
         self._changed: Changed | None = None
         self._untold = False
@@ -46,6 +47,11 @@ class Trust:
         return tuple(
             {**named, **{h: e for h, e in self._stored.items() if h not in named}}.values()
         )
+
+    def enrolled_apps(self) -> Iterator[str]:
+        """Yield the apps that any enrollment names, even one that `current` hides by its id."""
+        for enrolment in (*self._all_stored, *(() if self._file is None else self._file.current)):
+            yield from enrolment.exact_apps
 
     def faults(self) -> list[PartFault]:
         """Return what is wrong now."""
@@ -74,6 +80,7 @@ class Trust:
         """Replace the enrolments of the shared state, for all clusters."""
         # The same host id elsewhere is another host; alone, it tells why this one is not trusted.
         ours_last = sorted(stored, key=lambda e: (e.cluster == self._cluster, e.cluster))
+        self._all_stored = ours_last
         self._stored = {enrolment.host_id: enrolment for enrolment in ours_last}
         self._tell()
 

@@ -23,7 +23,7 @@ from smartgw.api.answers import (
 )
 from smartgw.api.audit import Audit
 from smartgw.api.operations import Call, Reply
-from smartgw.api.rights import check_deployments, unknown
+from smartgw.api.rights import unknown
 from smartgw.state.desired import Desired, Skipped, StateChange, Stored
 from smartgw.state.durable import (
     ChangePlan,
@@ -33,7 +33,7 @@ from smartgw.state.durable import (
     StateUnavailable,
     note_standing,
 )
-from smartgw.state.records import MAX_BYTES, App, Record, RecordKind, encode, key_of
+from smartgw.state.records import MAX_BYTES, Record, RecordKind, encode, key_of
 from smartgw.state.tenants.ownership import tenants_of
 
 _ATTEMPTS: Final = 6
@@ -243,11 +243,9 @@ class Records:
             raise newer_version(f"the {self._name}")
         before = _readable(found)
         record = make(None if before is None else before.record)
-        if not sees(call, desired := self._known().desired, record):
+        if not sees(call, self._known().desired, record):
             raise unknown(self._name, name)
         call.need()
-        if isinstance(record, App):
-            check_deployments(call.service.rights, desired, desired, record)
         if len(encode(record)) > MAX_BYTES:
             text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
             raise BadBody(("", text))

@@ -416,6 +416,10 @@ class DomainWatcher:
                 asked=asked,
                 held=held,
             )
+            loses = before.served and after is not None and not after.served
+            if loses and suspended_holder(self._durable.desired, before) == claim.app_id:
+                # Otherwise its tenant could free the name by removing the proof (16.16).
+                after = replace(before.life, next_look=now + life.HOUR)
             try:
                 if after is None:
                     await self._durable.delete(key, stored.revision)
@@ -461,6 +465,8 @@ class DomainWatcher:
         seen = await self._prober.look(other, other.proof)
         if not life.moves(other.life, seen.finding.verdict):
             return True
+        if suspended_holder(self._durable.desired, claim) != suspended_holder(desired, claim):
+            return True  # suspended during the check
         released = life.release(other.life, self._wall())
         gone = replace(other, state=released.state, since=released.since, taken=True)
         await self._durable.write(gone, stored.revision)

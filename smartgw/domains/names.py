@@ -21,6 +21,11 @@ _FULL_STOPS = str.maketrans("\u3002\uff0e\uff61", "...")
 _ENDS_IN_NUMBER = re.compile(r"(?:[^\s/:?#@\[\]%\\<>^|]*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?\Z")
 
 
+def wildcard_of(name: str) -> str:
+    """Return the wildcard domain that matches a hostname."""
+    return WILDCARD + name.partition(".")[2]
+
+
 class NameFault(StrEnum):
     """Why a domain is refused. The first matching reason applies."""
 

@@ -14,7 +14,7 @@ from smartgw.proxy import edge, upstreams
 from smartgw.proxy.app_rules import platform_plugins, ruled
 from smartgw.proxy.filters import Filters
 from smartgw.rollouts.core.traffic import MISROUTED, has_new_rules
-from smartgw.routing.policy import AppPolicy
+from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.routing.trial import RolloutSide, Trial
@@ -50,7 +50,12 @@ class TrialTable:
         return replace(app, policy=policy, rules=None)
 
     def has_facts_of(self, vhost: VirtualHost) -> bool:
-        """Return False if an app was suspended or closed since this table was made (16.3)."""
+        """Return False if an app was suspended or closed since this table was made (16.3).
+
+        The names of a suspended app never get the new rules, which may give them to another app.
+        """
+        if vhost.policy.state is AppState.SUSPENDED:
+            return False
         app = self.apps.get(vhost.app_id)
         if app is not None:
             return _facts(app.policy) == _facts(vhost.policy)

@@ -2,13 +2,20 @@
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from smartgw.rollouts.core.machine import RolloutMachine
 from smartgw.rollouts.core.pieces import FIRST, HEAD, piece_key
 from smartgw.rollouts.core.progress import RolloutState
-from smartgw.rollouts.rollout import Pinned, Rollout, generation_of, rollout_in, stored_pieces
-from smartgw.rollouts.writes import check_deletions, written_by
+from smartgw.rollouts.rollout import (
+    Pinned,
+    Rollout,
+    generation_of,
+    rollout_in,
+    stored_pieces,
+    under_way,
+)
+from smartgw.rollouts.writes import check_later_facts, written_by
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import (
     AUTHORSHIP,
@@ -27,6 +34,7 @@ RolloutEvents = Callable[[RolloutMachine, Rollout], None]
 async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents) -> Rollout | None:
     """Store what events make of a rollout, and return it. None: it does not exist.
 
+    A rollout that is no longer authorized is rolled back instead of starting its next wave.
     The events are told again if another gateway writes first. Raises StateUnavailable.
     """
     while True:
@@ -37,10 +45,11 @@ async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents)
         )
         if rollout is None or stored is None:
             return None
-        machine = RolloutMachine(
-            rollout.strategy, rollout.progress, desired.generation, time.time()
-        )
+        machine = _machine(desired, rollout)
         events(machine, rollout)
+        if machine.progress.wave > rollout.progress.wave and (why := _refusal(durable, rollout)):
+            machine = _machine(desired, rollout)
+            machine.roll_back(why)
         if machine.progress == rollout.progress:
             return rollout
         rollout = rollout.model_copy(update={"progress": machine.progress})
@@ -48,6 +57,21 @@ async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents)
             await durable.write(rollout.piece(), stored.revision)
             return rollout
         await durable.look()
+
+
+async def reauthorize(durable: DurableState, rollout_id: str) -> None:
+    """Roll back a started rollout if its author could not make the change now.
+
+    Raises StateUnavailable.
+    """
+
+    def check(machine: RolloutMachine, rollout: Rollout) -> None:
+        progress = rollout.progress
+        active = progress.wave and not progress.state.over and not progress.state.undone
+        if active and (why := _refusal(durable, rollout)):
+            machine.roll_back(why)
+
+    await advance(durable, rollout_id, check)
 
 
 async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
@@ -84,21 +108,51 @@ async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gatewa
     def plan(desired: Desired) -> StateChange:
         if not _stands(desired, rollout):
             return {}
-        check_deletions(desired, rollout.id, pinned)
+        check_later_facts(desired, rollout.id, pinned)
         return pinned.over(desired)
 
     approvers = ", ".join(rollout.progress.approved_by)
     about = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
     note = f"{rollout.note} ({about})" if rollout.note else about
-    token = AUTHORSHIP.set(Authorship(rollout.author, rollout.request_id, gateway, note))
-    try:
-        with written_by(rollout.id):
-            done = await durable.commit(plan)
-    finally:
-        AUTHORSHIP.reset(token)
+    with _as_author(rollout, gateway=gateway, note=note):
+        done = await durable.commit(plan)
     # Without a change, the leader before has stored it. A change is named by its last write.
     last = None if done.change else done.before.stored([*pinned.change][-1])
     return done.generation if last is None else last.revision + done.before.lift
+
+
+def _machine(desired: Desired, rollout: Rollout) -> RolloutMachine:
+    return RolloutMachine(rollout.strategy, rollout.progress, desired.generation, time.time())
+
+
+def _refusal(durable: DurableState, rollout: Rollout) -> str:
+    """Return why the records of a rollout may not take effect now, or an empty string."""
+    desired = durable.desired
+    pinned = next((found for one, found in under_way(desired) if one.id == rollout.id), None)
+    if pinned is None:
+        return ""
+    try:
+        check_later_facts(desired, rollout.id, pinned)
+        if not rollout.rights.sees(None):
+            change = desired.differing(pinned.over(desired))
+            with _as_author(rollout):
+                for check in durable.checks:
+                    check(desired, change)
+    except (ChangeRefused, NameTaken) as error:
+        return f"its change is no longer allowed: {error}"
+    return ""
+
+
+@contextlib.contextmanager
+def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
+    """Check and record the writes of a block as those of a rollout's author."""
+    by = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
+    token = AUTHORSHIP.set(by)
+    try:
+        with written_by(rollout.id):
+            yield
+    finally:
+        AUTHORSHIP.reset(token)
 
 
 def _stands(desired: Desired, rollout: Rollout) -> bool:

@@ -10,6 +10,7 @@ from functools import lru_cache
 from itertools import count
 from typing import Final
 
+from smartgw.callers.rights import ServiceRights
 from smartgw.changes.facts import with_facts
 from smartgw.changes.references import apps_named
 from smartgw.rollouts.core.pieces import FIRST, HEAD, RolloutPiece, piece_key
@@ -31,6 +32,7 @@ class Rollout(RolloutValue):
 
     Attributes:
         author, request_id: of the call that made it.
+        author_tenants: the tenants that the author's token was limited to, None for the platform.
         tenants: whose records it changes. None: some of them are the platform's.
         by_operator: the operator created it, so remote gateways are members only if a wave names
             them. The others get the change with the last wave, and cannot fail it.
@@ -43,6 +45,7 @@ class Rollout(RolloutValue):
     strategy: Strategy
     progress: RolloutProgress
     author: str = ""
+    author_tenants: tuple[str, ...] | None = None
     request_id: str = ""
     note: str = ""
     tenants: tuple[str, ...] | None = None
@@ -50,6 +53,12 @@ class Rollout(RolloutValue):
     keys: tuple[str, ...] = ()
     records: int = 0
     stored_as: int = 0
+
+    @property
+    def rights(self) -> ServiceRights:
+        """The author's rights, which apply to the rollout's records until they are stored."""
+        tenants = self.author_tenants
+        return ServiceRights(None if tenants is None else frozenset(tenants))
 
     def piece(self, **changed: object) -> RolloutPiece:
         """Return the record of the head, with some attributes changed."""

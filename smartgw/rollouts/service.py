@@ -22,7 +22,7 @@ from smartgw.readiness import Phase
 from smartgw.rollouts.core.machine import RolloutMachine
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.hearing import Hearing, report_seconds
-from smartgw.rollouts.leader import advance, finish
+from smartgw.rollouts.leader import advance, finish, reauthorize
 from smartgw.rollouts.lease import LeaderLease
 from smartgw.rollouts.participant import Participant, TrialPlane
 from smartgw.rollouts.rollout import Rollout, rollout_in, under_way
@@ -76,6 +76,7 @@ class Rollouts:
         )
         self._known: dict[str, Rollout] = {}
         self._apps: frozenset[str] = frozenset()
+        self._authorized_at: dict[str, int] = {}
         self._changed, self._active = asyncio.Event(), asyncio.Event()
         self._following = asyncio.Lock()
         self._warn = RateLimitedLogger(60.0, _log)
@@ -104,7 +105,7 @@ class Rollouts:
             (self._active.set if found else self._active.clear)()
         if (
             difference.rollouts
-            or (self._known and difference.secrets)
+            or (self._known and (difference.secrets or difference.domains))
             or not self._apps.isdisjoint(difference.apps)
         ):
             self._changed.set()
@@ -189,12 +190,30 @@ class Rollouts:
                 self._warn(logging.ERROR, "error", f"rollouts could not be led: {error!r}")
 
     async def _look(self, store: Store) -> None:
+        await self._reauthorize_next(store)
         found = [*under_way(store.desired)]
         for rollout, _ in found:
             await advance(store, rollout.id, self._tell)
         for rollout, pinned in found:
             if rollout.progress.state.over and await finish(store, rollout, pinned, self._name):
                 self._ended(rollout_in(store.desired, rollout.id) or rollout)
+
+    async def _reauthorize_next(self, store: Store) -> None:
+        """Authorize the started rollout whose last check is oldest, if the state has changed.
+
+        One at a time, because a large change is expensive to check. Suspensions do not wait for
+        this, because the data path applies them to both sides.
+        """
+        generation = store.desired.generation
+        self._authorized_at = checked = {
+            rollout.id: self._authorized_at.get(rollout.id, 0)
+            for rollout, _ in under_way(store.desired)
+            if rollout.progress.wave
+        }
+        oldest = min(checked, key=checked.__getitem__, default=None)
+        if oldest is not None and checked[oldest] != generation:
+            await reauthorize(store, oldest)
+            checked[oldest] = generation
 
     def _ended(self, rollout: Rollout) -> None:
         """Tell the audit log. A complete rollout is a change too, whose generation undoes it."""

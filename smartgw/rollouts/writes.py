@@ -20,11 +20,13 @@ from smartgw.rollouts.rollout import (
     rollouts_in,
     under_way,
 )
+from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
 from smartgw.state.durable import ChangeRefused, NameTaken
 from smartgw.state.records import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
 from smartgw.state.rule_records import PLATFORM, ruled_app, rules_key
 from smartgw.state.tenants.entitlements import QuotaExceeded, tenant_in
+from smartgw.state.tenants.grants import shared_deployments
 from smartgw.tenants.quotas import Quota
 from smartgw.tenants.records import Secret
 
@@ -81,15 +83,20 @@ def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None
             raise ChangeRefused("would_open", message)
 
 
-def check_deletions(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
-    """Raise ChangeRefused if an app that a rollout deletes was suspended or closed meanwhile.
+def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
+    """Raise ChangeRefused if a rollout would undo a later suspension or closing of an app.
 
-    Without its record, hosts that announce it would serve everybody.
+    Without its record, hosts that announce a deleted app would serve everybody. A name that a
+    suspended app gives up could be served by another app.
     """
     pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
     for key, record in pinned.change.items():
-        stored = desired.stored(key) if record is None else None
-        if stored is not None and stored.revision > pinned_at and with_facts(None, stored.record):
+        stored = desired.stored(key)
+        if stored is None or stored.revision <= pinned_at or not isinstance(stored.record, App):
+            continue
+        app = stored.record
+        loses_names = app.state is AppState.SUSPENDED and {*app.claims} - {*claims_of(record)}
+        if loses_names or (record is None and with_facts(None, app)):
             raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
 
 
@@ -194,7 +201,11 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
         return any(key in after.secret_keys(app_id).values() for app_id in pinned.apps)
     if not isinstance(before, App) or before.app_id not in pinned.needs:
         return False
-    return not isinstance(record, App) or record.tenant != before.tenant
+    if not isinstance(record, App) or record.tenant != before.tenant:
+        return True
+    # The pinned rules were authorized without this access to another tenant's hosts.
+    granted = shared_deployments(desired, record) - shared_deployments(desired, before)
+    return bool(granted) and before.app_id in pinned.apps
 
 
 def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:

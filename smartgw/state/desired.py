@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from smartgw.bundles.checksums import Checksums
 from smartgw.callers.key_records import key_key
 from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
+from smartgw.domains.names import WILDCARD, wildcard_of
 from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
 from smartgw.routing.policy import UNREADABLE_POLICY, AppState
@@ -211,8 +212,8 @@ class Desired:
         lift: see `generation`.
         rollouts: the id and the number of each piece of a rollout.
         listed: the keys of the few records that writes look for, so that none walks all records.
-            These are secrets, rules that may name one, parts of rules, gateways apart, and
-            catalogues.
+            These are secrets, rules that may name one, parts of rules, gateways apart,
+            catalogues, enrollment tokens, and tenants' apps with unproven hostnames.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -301,6 +302,21 @@ class Desired:
         key = _first(self.claims.get(name))
         return None if key is None else app_of_claim(key)
 
+    def server(self, hostname: str) -> str | None:
+        """Return the app that gets the requests for a hostname or custom domain, or None."""
+        key = _first(self.claims.get(hostname))
+        record = None if key is None else self.record(key)
+        if key is None or (isinstance(record, App) and self._yields(record, hostname)):
+            return self.holder(wildcard_of(hostname))
+        return app_of_claim(key)
+
+    def _yields(self, app: App, hostname: str) -> bool:
+        """Return whether a tenant's unproven hostname yields to another's proven wildcard."""
+        if app.belongs_to == DEFAULT_TENANT:
+            return False
+        holder = self.holder(wildcard_of(hostname))
+        return holder is not None and self.tenant_of(holder) != app.belongs_to
+
     def claimants(self, name: str) -> tuple[str, ...]:
         """Return the keys of the records that claim a name, the holder's first."""
         return _all(self.claims.get(name))
@@ -315,12 +331,13 @@ class Desired:
     def names(self, app: App) -> tuple[str | None, tuple[str, ...]]:
         """Return the label and the hostnames that belong to an app.
 
-        Names that others hold are omitted.
+        Names that others hold, or that another tenant's wildcard covers, are omitted.
         """
         label, key = app.served_label, app_key(app.app_id)
         if label is not None and _first(self.claims.get(label)) != key:
             label = None
-        return label, tuple(n for n in app.hostnames if _first(self.claims.get(n)) == key)
+        held = (name for name in app.hostnames if _first(self.claims.get(name)) == key)
+        return label, tuple(name for name in held if not self._yields(app, name))
 
     def api_key(self, key_id: str) -> ApiKey | None:
         """Return an API key, or None."""
@@ -484,6 +501,8 @@ class Draft:
         self._rollouts = base.rollouts
         self._secrets: set[str] = set()
         self._changed_tenants: set[str] = set()  # keys of those whose apps are served differently
+        self._wildcards: set[str] = set()
+        self._moved: set[str] = set()
         self._written: dict[int, list[str]] = {}
         self.revision, self.lift = base.revision, base.lift
 
@@ -559,12 +578,24 @@ class Draft:
                 for app in desired.all_of(App)
                 if tenant_key(app.belongs_to) in self._changed_tenants
             )
+        if self._wildcards or self._moved:
+            self._apps.update(self._below_changed_wildcards(desired))
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
             written=self._written,
             rollouts=self._rollouts is not self._base.rollouts,
         )
+
+    def _below_changed_wildcards(self, desired: Desired) -> Iterator[str]:
+        """Yield the apps with a hostname below a wildcard that has changed its app or tenant."""
+        for key in desired.listed:
+            app = desired.record(key)
+            if isinstance(app, App) and any(
+                wildcard in self._wildcards or desired.holder(wildcard) in self._moved
+                for wildcard in map(wildcard_of, app.hostnames)
+            ):
+                yield app.app_id
 
     # ---- what was read already ----
 
@@ -631,6 +662,9 @@ class Draft:
         had, has = claims_of(before), claims_of(after)
         if key.startswith(_DOMAIN_KEYS):
             self._apps.update(map(domain_id, (*had, *has)))
+            self._wildcards.update(name for name in {*had} ^ {*has} if name.startswith(WILDCARD))
+        elif isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
+            self._moved.add(after.app_id)
         for name in set(had).difference(has) if had else ():
             self._claim(name, key, holds=False)
         for name in self._claims.put_new(has, key):
@@ -670,8 +704,10 @@ def _is_listed(record: Record | None) -> bool:
     if isinstance(record, RulesHead):
         return bool(record.parts or secrets_in(record.content))
     if isinstance(record, App):
+        if record.hostnames and record.belongs_to != DEFAULT_TENANT:
+            return True
         return record.terms is not None and record.terms.catalogue is not None
-    return isinstance(record, (Secret, RulesPart, GatewayApart))
+    return isinstance(record, (Secret, RulesPart, GatewayApart, EnrolmentToken))
 
 
 def _read(entry: KeyValueEntry) -> Stored | Skipped:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from smartgw.api.changes.document import ChangeDocument
 from smartgw.api.operations import Call
-from smartgw.api.rights import check_deployments, need, tenant_named, unknown
+from smartgw.api.rights import need, tenant_named, unknown
 from smartgw.callers.rights import Right
 from smartgw.changes.history import PastRecord, past_app
 from smartgw.state.desired import Desired
@@ -38,9 +38,6 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
             elif not is_new:
                 raise unknown("app", app_id)
     need(rights, right)
-    after = desired.after(apps)[0]
-    for app in apps.values():
-        check_deployments(rights, desired, after, app)
 
 
 async def sees_past(

@@ -149,6 +149,7 @@ class RolloutsApi:
         self._gateway.watch.report_now()  # it may not have told yet that it is drained
         least = max(strategy.approvals, self._gateway.settings.rollouts.approvals)
         strategy = strategy.model_copy(update={"approvals": least})
+        limited_to = call.service.rights.tenants
         made: Rollout | None = None
 
         def pin(desired: Desired) -> StateChange:
@@ -177,6 +178,7 @@ class RolloutsApi:
                 strategy=strategy,
                 progress=planned(rollout_id, strategy, gateways, desired.generation, now),
                 author=call.service.subject,
+                author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
                 request_id=call.request_id,
                 note=note,
                 tenants=tenants,

@@ -3,8 +3,6 @@
 from smartgw.api.answers import ApiError, BadBody
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.callers.rights import Right, ServiceRights
-from smartgw.state.desired import Desired
-from smartgw.state.records import App
 
 
 def allow(
@@ -43,19 +41,6 @@ def tenant_named(rights: ServiceRights, named: str | None) -> str | None:
     if not rights.sees(named or DEFAULT_TENANT):
         raise unknown("tenant", named or DEFAULT_TENANT)
     return named
-
-
-def check_deployments(rights: ServiceRights, before: Desired, after: Desired, app: App) -> None:
-    """Raise ApiError if a tenant adds another's app to a catalogue, which would open that app."""
-    for app_id in sorted(_deployed(app) - _deployed(before.app(app.app_id)) - {app.app_id}):
-        if not rights.sees(after.tenant_of(app_id)):
-            raise unknown("app", app_id)
-
-
-def _deployed(app: App | None) -> set[str]:
-    if app is None or app.terms is None or app.terms.catalogue is None:
-        return set()
-    return {one.app_id for some in app.terms.catalogue.models.values() for one in some}
 
 
 def unknown(kind: str, name: str) -> ApiError:

@@ -21,8 +21,8 @@ def tenant_checks(
     def hosted() -> Iterator[str]:
         for host in hosts():
             yield from host.apps
-        for enrolment in () if trust is None else trust.current:
-            yield from enrolment.exact_apps
+        if trust is not None:
+            yield from trust.enrolled_apps()
 
     return (
         check_tenant_suspension,

@@ -5,28 +5,20 @@ The store writes only if nothing has changed since they have passed.
 """
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 
-from smartgw.api.rights import check_deployments, unknown
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.changes.references import apps_named
 from smartgw.changes.refusals import HasFile, missing_plugin
-from smartgw.domains.life import OVER
-from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangeRefused, NameTaken, authorship
 from smartgw.state.records import App, app_key, app_of_key, subject_of
 from smartgw.state.rule_records import RulesHead, rules_key
 from smartgw.state.tenants.entitlements import NotEntitled, check_hostnames, rules_in
-from smartgw.state.tenants.ownership import suspended_holder
+from smartgw.state.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
 from smartgw.tenants.records import Tenant, tenant_key
-
-
-class NotAllowed(ChangeRefused):
-    """Only the platform may make this change."""
-
-    status = 403
+from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
 
 class SelfService:
@@ -39,30 +31,27 @@ class SelfService:
         self._hosted, self._has_file = hosted, has_file
 
     def check(self, desired: Desired, change: StateChange) -> None:
-        """Raise ApiError, ChangeRefused or NameTaken if a tenant's token may not make a change."""
+        """Raise ChangeRefused or NameTaken if the author may not make a change."""
+        check_grants(desired, change)
         by = authorship()
         if by is None or by.rights.sees(None):
             return
         after, _ = desired.after(change)
         names: set[str] = set()
-        for key, record in change.items():
-            _check_suspension(desired.record(key), record)
+        for record in change.values():
             if isinstance(record, App):
                 tenant = _tenant(desired, record.belongs_to)
                 check_hostnames(desired, record, tenant, tenant.hostnames or 0)
-                check_deployments(by.rights, desired, after, record)
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
                 if not by.rights.sees(after.tenant_of(record.app_id)):
-                    raise unknown("app", record.app_id)
+                    raise UnknownApp(record.app_id)
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
-            elif isinstance(record, DomainClaim):
-                _check_domain(desired, record)
         _check_deletions(after, change)
         # An app without a record is the default tenant's.
         if names and not by.rights.sees(DEFAULT_TENANT):
-            for name in sorted(names.intersection(self._hosted())):
+            for name in sorted(names.intersection(chain(self._hosted(), _promised(desired)))):
                 raise NameTaken(name, name)
 
     def _check_python(self, before: Desired, after: Desired, app_id: str) -> None:
@@ -81,22 +70,12 @@ class SelfService:
             raise ChangeRefused("missing_plugin", message)
 
 
-def _check_suspension(before: object, after: object) -> None:
-    """The whole record stays: else its names could move to an app that is not suspended."""
-    for app, why in (
-        (before, "is suspended; only the platform can change or delete it"),
-        (after, "can be suspended by the platform only; to stop its traffic, retire it"),
-    ):
-        if isinstance(app, App) and app.state is AppState.SUSPENDED:
-            raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
-
-
-def _check_domain(desired: Desired, claim: DomainClaim) -> None:
-    """A suspended app keeps its domains, and the other apps of its tenant cannot claim them."""
-    holder = suspended_holder(desired, claim)
-    if holder is not None and (claim.state in OVER) == (claim.app_id == holder):
-        message = f"app {holder} is suspended; only the platform can take {claim.domain} from it"
-        raise NotAllowed("not_allowed", message)
+def _promised(desired: Desired) -> Iterator[str]:
+    """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
+    yield from deployed_apps(desired)
+    for record in map(desired.record, desired.listed):
+        if isinstance(record, EnrolmentToken):
+            yield from record.apps
 
 
 def _check_deletions(after: Desired, change: StateChange) -> None:

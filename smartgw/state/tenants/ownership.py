@@ -1,7 +1,6 @@
 """Tells whose a record is (contract 16.16)."""
 
 from smartgw.callers.keys import ApiKey
-from smartgw.domains.names import WILDCARD
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.domain_records import DomainClaim
@@ -29,8 +28,7 @@ def tenants_of(desired: Desired, record: Record) -> tuple[str, ...]:
 
 def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
     """Return the suspended app of the same tenant that gets the requests for a claim's domain."""
-    wildcard = WILDCARD + claim.domain.partition(".")[2]
-    app = desired.app(desired.holder(claim.domain) or desired.holder(wildcard) or "")
+    app = desired.app(desired.server(claim.domain) or "")
     if app is None or app.state is not AppState.SUSPENDED:
         return None
     return app.app_id if app.belongs_to == desired.tenant_of(claim.app_id) else None

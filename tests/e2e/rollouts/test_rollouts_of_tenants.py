@@ -73,7 +73,7 @@ def test_no_rollout_opens_an_app(platform: Platform) -> None:
     rollout.reach("paused", "start")
     platform.done("PUT", "apps/blog?wait=30", {**STICKY, "state": "suspended"})
     assert served([gateway], "blog") == [{"503"}]
-    assert "suspended or closed" in rollout.reach("rolled_back", "promote")["why"]
+    assert "suspended or closed" in rollout.reach("rolled_back")["why"]
     swap: dict[str, Any] = {"rules": {"blog": marked("guarded")}, "rollout": "canary"}
     swap["apps"] = {"blog": {"state": "active"}}
     assert platform.call("POST", "changes", swap).outcome == (409, "would_open")

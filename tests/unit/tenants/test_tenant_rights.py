@@ -28,6 +28,7 @@ from smartgw.state.rule_records import PLATFORM, RulesHead, rules_key
 from smartgw.state.tenants.entitlements import Entitlements
 from smartgw.state.tenants.ownership import note_tenants, tenants_of
 from smartgw.tenants.records import Secret, Tenant, tenant_key
+from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
 Change = dict[str, Any]
 OK = "ok"
@@ -115,6 +116,13 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "deploy foreign app": (THEIRS, catalog("theirs"), "unknown_app"),
     "deploy unregistered app": ({}, catalog("hosted"), "unknown_app"),
     "keep granted deployment": (THEIRS | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
+    "take over foreign app": (THEIRS, app("theirs"), "unknown_app"),
+    "id of a deployed app": (catalog("gpu"), app("gpu"), "name_taken"),
+    "id in an enrollment token": (
+        {"tokens.t": EnrolmentToken("t", "0" * 64, ("gpu",), uses=1, expires=0.0)},
+        app("gpu"),
+        "name_taken",
+    ),
     "foreign rules": (THEIRS, rules("theirs"), "unknown_app"),
     "platform rules": ({}, rules(PLATFORM), "unknown_app"),
     "python": (app(), rules(plugins=[PYTHON]), "not_entitled"),
@@ -284,7 +292,6 @@ def authorize(document: ChangeDocument, rights: ServiceRights, *, dry_run: bool 
         ({rules_key("unregistered"): b"{}"}, "unknown_app"),
         ({rules_key(PLATFORM): b"{}"}, "not_allowed"),
         (tenant(apps=100), "not_allowed"),
-        (catalog("theirs"), "unknown_app"),
     ],
 )
 @pytest.mark.parametrize("dry_run", [False, True])

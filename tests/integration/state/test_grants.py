@@ -1,0 +1,421 @@
+"""No sequence of writes gives a tenant a name or a model that it was not granted (contract 16.16).
+
+The scenarios pin down the errors. The state machine tries random sequences of all write paths.
+"""
+
+import asyncio
+import itertools
+import json
+from collections.abc import Coroutine, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+from smartgw.api.changes.document import read_document
+from smartgw.api.forms.changes import ChangeWrite
+from smartgw.changes.history import past_change
+from smartgw.domains.life import EXPIRES, ClaimState
+from smartgw.rollouts.core.progress import RolloutState
+from smartgw.rollouts.rollout import rollout_in
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired
+from smartgw.state.domain_records import DomainClaim
+from smartgw.state.durable import ChangeRefused
+from smartgw.state.records import App
+from smartgw.state.rule_records import ruled_app
+from smartgw.tenants.records import Tenant
+from smartgw_hosts.protocol.enrolment import Enrolment
+from tests.support.gateway import identity_of
+from tests.support.servers import Nats
+from tests.support.state_stores import Gateways
+from tests.support.tenant_writes import OK, OPERATOR, STAGED, TenantWrites
+
+Change = dict[str, Any]
+WILDCARD = "*.shop.example.org"
+LOGIN = "login.shop.example.org"
+LABEL = "promo.apps.example"
+NAMES = (LOGIN, "www.shop.example.org", LABEL)
+OWNERS = {"a1": "acme", "a2": "acme", "chat": "acme", "b1": "beta", "b2": "beta"}
+HOSTED = ("east-app", "north-app")
+GRANT = ("parrot", "for-acme", "gpu")
+REWRITE = {"plugins": [{"rewrite": {"to": "/admin"}}]}
+STRIP = {"routes": [{"name": "all", "match": [{"prefix": "/v1"}], "strip_path": True}]}
+HEADERS = {"plugins": [{"headers": {"request": {"set": {"X-Team": "a"}}}}]}
+
+
+def apps(**records: dict[str, Any]) -> Change:
+    return {"apps": {name: {"tenant": OWNERS.get(name), **one} for name, one in records.items()}}
+
+
+def catalog(*deployments: tuple[str, str, str], **llm: Any) -> Change:
+    models: dict[str, list[object]] = {}
+    for model, deployment_id, app_id in deployments:
+        models.setdefault(model, []).append({"id": deployment_id, "app": app_id})
+    return apps(chat={"catalogue": {"models": models}, "llm": llm})
+
+
+MOVE_LABEL = apps(a1={}, a2={"label": "promo"})
+
+
+async def populate(gateways: Gateways, bucket: str = "smartgw") -> TenantWrites:
+    """Two tenants, a granted model on the platform's hosts, and two hosts that share an id."""
+    writes = TenantWrites(await gateways.add(bucket=bucket))
+    for name in ("acme", "beta"):
+        await writes.store.write(Tenant(name, hostnames=1))
+    for cluster, app_id in zip(("c1", "north"), HOSTED, strict=True):
+        await writes.store.write(
+            Enrolment("web", identity_of("web").public_key, cluster, (app_id,))
+        )
+    first = apps(a1={"label": "promo"}, a2={}, b1={}, b2={}, gpu={})
+    assert await writes.apply(OPERATOR, first) == OK
+    assert await writes.apply(OPERATOR, catalog(GRANT)) == OK
+    return writes
+
+
+@pytest.fixture
+async def writes(gateways: Gateways) -> TenantWrites:
+    return await populate(gateways)
+
+
+async def prove(writes: TenantWrites, domain: str, app_id: str) -> None:
+    assert await writes.claim(OWNERS[app_id], domain, app_id, ClaimState.PENDING) == OK
+    await writes.check_domains()
+
+
+async def test_a_tenant_cannot_widen_a_grant_on_shared_hosts(writes: TenantWrites) -> None:
+    for change, expected in (
+        (catalog(GRANT, ("mirror", "for-beta", "gpu")), "not_allowed"),
+        (catalog(("mirror", "for-acme", "gpu")), "not_allowed"),
+        (catalog(("parrot", "for-beta", "gpu")), "not_allowed"),
+        (catalog(("parrot", "for-acme", "b1")), "unknown_app"),
+        (catalog(GRANT, model="mirror"), "not_allowed"),
+        (catalog(GRANT, paths={"POST /admin": 1}), "not_allowed"),
+        ({"rules": {"chat": REWRITE}}, "not_allowed"),
+        ({"rules": {"chat": STRIP}}, "not_allowed"),
+        ({"rules": {"chat": HEADERS}}, OK),
+        (catalog(GRANT, ("own", "mine", "a1"), output=100), OK),
+    ):
+        assert await writes.put("acme", change) == expected, change
+        assert await writes.apply("acme", change) == expected, change
+        assert await writes.apply("acme", change, STAGED) == expected, change
+
+
+async def test_a_rollback_does_not_restore_a_withdrawn_grant(writes: TenantWrites) -> None:
+    assert await writes.apply(OPERATOR, catalog(("other", "for-acme", "gpu"))) == OK
+    assert await writes.roll_back("acme", writes.desired.generation) == "not_allowed"
+
+
+async def test_what_a_tenant_wrote_earlier_does_not_become_a_grant(writes: TenantWrites) -> None:
+    assert await writes.apply("acme", catalog(("any", "any", "a2"))) == OK
+    assert await writes.apply(OPERATOR, apps(a2={"tenant": "beta"})) == "in_use"
+    assert await writes.apply("acme", {"rules": {"chat": REWRITE}}) == OK
+    assert await writes.apply(OPERATOR, catalog(GRANT)) == "would_open"
+    assert await writes.apply("acme", {"rules": {"chat": HEADERS}}) == OK
+    assert await writes.apply("acme", {"rules": {"chat": REWRITE}}, STAGED) == OK
+    assert await writes.apply(OPERATOR, catalog(GRANT)) == "in_rollout"
+
+
+@pytest.mark.parametrize("author", ["acme", OPERATOR])
+@pytest.mark.parametrize("steps", range(5), ids=["new", "running", "paused", "last", "done"])
+async def test_a_rollout_does_not_move_the_name_of_a_suspended_app(
+    writes: TenantWrites, author: str, steps: int
+) -> None:
+    assert await writes.apply(author, MOVE_LABEL, STAGED) == OK
+    rollout_id = writes.rollouts()[0].id
+    for _ in range(steps):
+        await writes.step(rollout_id)
+    assert writes.serving(LABEL) == ({"a1", "a2"} if steps else {"a1"})
+    assert await writes.set_state("a1", AppState.SUSPENDED) == OK
+    for _ in range(4):
+        assert not writes.serving(LABEL)
+        await writes.step(rollout_id)
+        await writes.lead()
+    rollout = rollout_in(writes.desired, rollout_id)
+    assert rollout is not None
+    assert rollout.progress.state is RolloutState.ROLLED_BACK
+    assert "suspended" in rollout.progress.why
+    assert not writes.serving(LABEL)
+
+
+@pytest.mark.parametrize("steps", [0, 1, 4], ids=["at the start", "during a wave", "at the end"])
+async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, steps: int) -> None:
+    assert await writes.apply("acme", apps(late={"tenant": "acme"}), STAGED) == OK
+    rollout_id = writes.rollouts()[0].id
+    for _ in range(steps):
+        await writes.step(rollout_id)
+    await writes.store.write(Enrolment("new", identity_of("new").public_key, "c1", ("late",)))
+    await (writes.lead() if steps else writes.step(rollout_id))
+    assert writes.rollouts()[0].progress.state.undone
+    assert writes.desired.app("late") is None
+
+
+async def test_a_hostname_cannot_be_added_below_another_tenants_wildcard(
+    writes: TenantWrites,
+) -> None:
+    await prove(writes, WILDCARD, "b1")
+    for author in ("acme", OPERATOR):
+        assert await writes.put(author, apps(a2={"hostnames": [LOGIN]})) == "name_taken"
+    assert await writes.put("beta", apps(b2={"hostnames": [LOGIN]})) == OK
+    assert writes.serving(LOGIN) == {"b2"}
+    assert await writes.put(OPERATOR, apps(b1={"tenant": "acme"})) == OK
+    assert writes.serving(LOGIN) == {"b1"}
+
+
+async def test_an_unproven_hostname_yields_to_a_later_wildcard(writes: TenantWrites) -> None:
+    assert await writes.put("acme", apps(a2={"hostnames": [LOGIN]})) == OK
+    assert await writes.put(OPERATOR, apps(gpu={"hostnames": [NAMES[1]]})) == OK
+    await prove(writes, WILDCARD, "b1")
+    assert [writes.serving(name) for name in NAMES[:2]] == [{"b1"}, {"gpu"}]
+    assert await writes.claim("beta", WILDCARD, "b1", ClaimState.RELEASED) == OK
+    assert writes.serving(LOGIN) == {"a2"}
+
+
+async def test_a_suspended_app_keeps_the_names_below_its_wildcard(writes: TenantWrites) -> None:
+    await prove(writes, WILDCARD, "a1")
+    await prove(writes, WILDCARD, "a2")
+    await writes.set_state("a1", AppState.SUSPENDED)
+    assert await writes.put("acme", apps(a2={"hostnames": [LOGIN]})) == "not_allowed"
+    writes.proofs.remove((WILDCARD, "a1"))
+    for _ in range(3):
+        await writes.check_domains()
+        writes.skipped += EXPIRES
+        assert not writes.serving(LOGIN)
+    await prove(writes, WILDCARD, "b1")
+    assert writes.serving(LOGIN) == {"b1"}
+
+
+async def test_apps_enrolled_in_any_cluster_cannot_be_taken(writes: TenantWrites) -> None:
+    for app_id in HOSTED:
+        assert await writes.put("acme", apps(**{app_id: {"tenant": "acme"}})) == "name_taken"
+        assert await writes.put("acme", apps(a2={"label": app_id})) == "name_taken"
+
+
+# ---- random writes ----
+
+APP_IDS = st.sampled_from(["a1", "a2", "b1", "b2"])
+DOMAINS = st.sampled_from([WILDCARD, WILDCARD, LOGIN])
+NAMING = st.sampled_from([{}, {"label": "promo"}, {"hostnames": [LOGIN]}, {"hostnames": [LOGIN]}])
+DEPLOYMENTS = st.tuples(
+    st.sampled_from(["parrot", "mirror"]),
+    st.sampled_from(["for-acme", "for-beta"]),
+    st.sampled_from(["gpu", "gpu", "a2", "b1"]),
+)
+LLM = st.sampled_from([{}, {}, {"model": "mirror"}, {"paths": {"POST /admin": 1}}])
+CHANGES = st.one_of(
+    st.builds(lambda app_id, names: apps(**{app_id: names}), APP_IDS, NAMING),
+    st.builds(lambda first, second: apps(a1=first, a2=second), NAMING, NAMING),
+    st.just(MOVE_LABEL),
+    st.builds(
+        lambda some, llm: catalog(*some, **llm), st.sets(DEPLOYMENTS, max_size=2).map(sorted), LLM
+    ),
+    st.builds(lambda llm: catalog(GRANT, **llm), LLM),
+    st.builds(lambda rules: {"rules": {"chat": rules}}, st.sampled_from([REWRITE, STRIP, HEADERS])),
+    st.builds(lambda app_id: apps(**{app_id: {"tenant": "acme"}}), st.sampled_from(HOSTED)),
+)
+PATHS = st.sampled_from(["put", "apply", "rollout", "started rollout"])
+
+
+def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
+    """Return what a catalog asks of the hosts of its deployments."""
+    access: set[tuple[str, ...]] = set()
+    if rules and (b"rewrite" in rules or b"strip_path" in rules):
+        access.add(("rules", json.dumps(json.loads(rules), sort_keys=True)))
+    if app is not None and app.terms is not None and app.terms.catalogue and app.terms.llm:
+        for model, deployments in app.terms.catalogue.models.items():
+            access |= {(model, one.deployment_id, one.app_id) for one in deployments}
+        access |= {("path", path) for path, _ in app.terms.llm.paths}
+        if app.terms.llm.model:
+            access.add(("model", app.terms.llm.model))
+    return access
+
+
+class RandomWrites(RuleBasedStateMachine):
+    """Checks the invariants after every write, on both sides of all rollouts.
+
+    Attributes:
+        granted: everything that the operator has asked to write into the catalog.
+        given: the enrolled apps that the operator has asked to give to a tenant.
+    """
+
+    buckets = itertools.count()
+
+    def __init__(self, nats: Nats) -> None:
+        super().__init__()
+        self.runner = asyncio.Runner()
+        self.gateways = Gateways(nats)
+        self.writes = self.runner.run(populate(self.gateways, f"random{next(self.buckets)}"))
+        self.granted: set[tuple[str, ...]] = {GRANT}
+        self.given: set[str] = set()
+
+    def teardown(self) -> None:
+        self.runner.run(self.gateways.stop())
+        self.runner.close()
+
+    def run(self, write: Coroutine[Any, Any, object], *, by_operator: bool = False) -> None:
+        """Run a write. Only the operator may take a name from a suspended app of its tenant."""
+        self.runner.run(self.checked(write, by_operator=by_operator))
+
+    async def checked(self, write: Coroutine[Any, Any, object], *, by_operator: bool) -> None:
+        writes = self.writes
+        suspended = {
+            name: routed[0]
+            for name, routed in writes.routes(NAMES).items()
+            if routed and routed[0].policy.state is AppState.SUSPENDED and not by_operator
+        }
+        await write
+        routes = writes.routes(NAMES)
+        for name, vhost in suspended.items():
+            new_owners = self.provers(name) - {vhost.tenant}
+            kept = routes[name] and routes[name][0].app_id == vhost.app_id
+            assert kept or new_owners, f"the suspended app {vhost.app_id} lost {name}"
+        for name, routed in routes.items():
+            serving = {one.tenant for one in routed if one.policy.state is AppState.ACTIVE}
+            if routed and routed[0].policy.state is AppState.SUSPENDED:
+                assert not serving, f"{name} of a suspended app is served"
+            if provers := self.provers(name):
+                assert serving <= provers, f"{name} is served without a proof"
+        for side in writes.sides():
+            self.check_access(side)
+
+    def provers(self, name: str) -> set[str | None]:
+        """Return the tenants that hold a proven domain which covers a name."""
+        desired = self.writes.desired
+        covering = (name, "*." + name.partition(".")[2])
+        claims = desired.all_of(DomainClaim)
+        return {desired.tenant_of(c.app_id) for c in claims if c.served and c.domain in covering}
+
+    def check_access(self, desired: Desired) -> None:
+        access = access_of(desired.app("chat"), desired.rules("chat"))
+        own = {one for one in access if len(one) == 3 and desired.tenant_of(one[2]) == "acme"}
+        if any(len(one) == 3 for one in access - own):
+            assert access - own <= self.granted, "a model or path was not granted"
+        assert {app_id for app_id in HOSTED if desired.app(app_id)} <= self.given
+
+    async def submit(self, author: str, change: Change, path: str) -> None:
+        writes = self.writes
+        if path == "put":
+            await writes.put(author, change)
+        elif path == "apply":
+            await writes.apply(author, change)
+        else:
+            before = writes.rollouts()
+            await writes.apply(author, change, STAGED)
+            if path == "started rollout" and writes.rollouts() != before:
+                await writes.step(writes.rollouts()[0].id)
+
+    @initialize(
+        wildcard=APP_IDS,
+        hostname=APP_IDS,
+        order=st.permutations(["wildcard", "hostname", "rollout", "suspension"]),
+        count=st.sampled_from([4, 3, 2, 0]),
+    )
+    def contest_names(self, wildcard: str, hostname: str, order: list[str], count: int) -> None:
+        """Start from competing claims, which random writes alone would rarely reach."""
+        for move in order[:count]:
+            if move == "wildcard":
+                self.claim_domain(WILDCARD, wildcard, release=0, check=True)
+            elif move == "hostname":
+                self.tenant_writes(apps(**{hostname: {"hostnames": [LOGIN]}}), "put", False)
+            elif move == "rollout":
+                self.tenant_writes(MOVE_LABEL, "started rollout", False)
+            else:
+                self.operator_suspends("a1", resume=0)
+
+    @rule(change=CHANGES, path=PATHS, as_stranger=st.sampled_from([False] * 5 + [True]))
+    def tenant_writes(self, change: Change, path: str, as_stranger: bool) -> None:
+        app_id = next(iter(change.get("apps") or change["rules"]))
+        is_acme = OWNERS.get(app_id, "acme") == "acme"
+        self.run(self.submit("acme" if is_acme != as_stranger else "beta", change, path))
+
+    @rule(change=CHANGES, path=PATHS)
+    def operator_writes(self, change: Change, path: str) -> None:
+        for key, content in read_document(ChangeWrite(**change)).wanted.items():
+            self.note_grant(key, content)
+        self.run(self.submit(OPERATOR, change, path), by_operator=True)
+
+    def note_grant(self, key: str, content: object) -> None:
+        if isinstance(content, App):
+            self.given.add(content.app_id)
+            self.granted |= access_of(content, None)
+        elif isinstance(content, bytes) and ruled_app(key):
+            self.granted |= access_of(None, content)
+
+    @rule(app_id=st.sampled_from(["a1", "a1", "a2", "b1"]), resume=st.sampled_from([0, 0, 0, 1]))
+    def operator_suspends(self, app_id: str, resume: int) -> None:
+        state = AppState.ACTIVE if resume else AppState.SUSPENDED
+        self.run(self.writes.set_state(app_id, state), by_operator=True)
+
+    @rule(app_id=APP_IDS, tenant=st.sampled_from(["acme", "beta"]))
+    def operator_moves_an_app(self, app_id: str, tenant: str) -> None:
+        if (app := self.writes.desired.app(app_id)) is not None:
+            self.run(self.writes.write(OPERATOR, replace(app, tenant=tenant)), by_operator=True)
+
+    @rule(author=st.sampled_from(["acme", "beta", OPERATOR]), back=st.integers(0, 4))
+    def roll_back(self, author: str, back: int) -> None:
+        generation = self.writes.desired.generation - back
+        if author == OPERATOR:
+            with suppress(ChangeRefused):
+                for one in self.runner.run(past_change(self.writes.store, generation)) or ():
+                    self.note_grant(one.key, one.before)
+        self.run(self.writes.roll_back(author, generation), by_operator=author == OPERATOR)
+
+    @rule(author=st.sampled_from(["acme", "beta"]), app_id=APP_IDS)
+    def delete_app(self, author: str, app_id: str) -> None:
+        self.run(self.writes.apply(author, {"delete": [f"apps/{app_id}"]}))
+
+    @rule(domain=DOMAINS, app_id=APP_IDS, release=st.sampled_from([0, 0, 1]), check=st.booleans())
+    def claim_domain(self, domain: str, app_id: str, release: int, check: bool) -> None:
+        desired = self.writes.desired
+        tenant = desired.tenant_of(app_id)
+        claim = desired.claim(domain, app_id)
+        if tenant is not None and (release or claim is None or not claim.served):
+            state = ClaimState.RELEASED if release else ClaimState.PENDING
+            self.run(self.writes.claim(tenant, domain, app_id, state))
+        if check:
+            self.run(self.writes.check_domains())
+
+    @rule(without_proofs=st.none() | APP_IDS)
+    def a_week_of_domain_checks(self, without_proofs: str | None) -> None:
+        writes = self.writes
+        writes.proofs = {proof for proof in writes.proofs if proof[1] != without_proofs}
+        self.run(writes.check_domains())
+        writes.skipped += EXPIRES
+        self.run(writes.check_domains())
+
+    @precondition(lambda self: self.writes.rollouts())
+    @rule(which=st.integers(0, 2), steps=st.sampled_from([1, 2, 4]), lead=st.booleans())
+    def rollout_goes_on(self, which: int, steps: int, lead: bool) -> None:
+        rollouts = self.writes.rollouts()
+        for _ in range(steps):
+            self.run(self.writes.step(rollouts[which % len(rollouts)].id))
+        if lead:
+            by_operator = any(one.author == OPERATOR for one in rollouts)
+            self.run(self.writes.lead(), by_operator=by_operator)
+
+
+@pytest.fixture
+def nats() -> Iterator[Nats]:
+    server = Nats(jetstream=True).start()
+    yield server
+    server.stop()
+
+
+def test_random_writes_grant_nothing(nats: Nats) -> None:
+    longer = settings(max_examples=2 * settings().max_examples, stateful_step_count=30)
+
+    class OnThisServer(RandomWrites):
+        def __init__(self) -> None:
+            super().__init__(nats)
+
+    run_state_machine_as_test(OnThisServer, settings=longer)

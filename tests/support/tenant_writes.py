@@ -1,0 +1,238 @@
+"""Every write path of one gateway on a real store, and the routing table that results.
+
+Only DNS, the HTTP layer of the API and the gateways' reports are replaced.
+"""
+
+import json
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+from smartgw.api.answers import REQUEST_ID, ApiError
+from smartgw.api.audit import Audit
+from smartgw.api.changes.apply import ApplyApi
+from smartgw.api.changes.deletions import Deletions
+from smartgw.api.changes.document import read_document
+from smartgw.api.forms.changes import ChangeWrite, RollbackWrite
+from smartgw.api.operations import Call
+from smartgw.api.tenants.checks import tenant_checks
+from smartgw.callers.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.callers.tokens import Caller, Role
+from smartgw.domain_checks.prober import Seen
+from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.domains.life import ClaimState
+from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.processes.sides import SideChooser, TrialTable
+from smartgw.rollouts.core.machine import ActRefused, RolloutMachine
+from smartgw.rollouts.core.progress import WaveAnswer
+from smartgw.rollouts.hearing import Hearing
+from smartgw.rollouts.leader import advance, finish, reauthorize
+from smartgw.rollouts.participant import trial_of
+from smartgw.rollouts.rollout import Rollout, under_way
+from smartgw.rollouts.writes import check_pins
+from smartgw.routing.policy import AppState
+from smartgw.routing.snapshot import VirtualHost
+from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
+from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.domain_records import DomainClaim
+from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.records import Record
+from smartgw.trust import Trust
+from smartgw_hosts.protocol.enrolment import Enrolment
+from tests.support.in_process_proxy import InProcessProxy
+from tests.support.state_stores import OneGateway
+
+OK = "ok"
+OPERATOR = "operator"
+GATEWAY = "c1/gw"
+STAGED = {"waves": [{"gateways": 1, "callers": 99}]}
+_GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+
+
+class _Request(dict[object, str]):
+    content_type = "application/json"
+
+
+class _OneGatewayHearing(Hearing):
+    def present(self, tenants: Collection[str] | None, now: float) -> list[str]:
+        return [GATEWAY]
+
+
+class TenantWrites:
+    """Writes as `OPERATOR` or as a tenant, by name. Each write returns `OK` or the error reason.
+
+    Attributes:
+        proofs: the (domain, app) pairs whose proof is in the DNS.
+        skipped: seconds that the domain watcher's clock is ahead.
+    """
+
+    def __init__(self, gateway: OneGateway) -> None:
+        self.store = gateway.store
+        self.proofs: set[tuple[str, str]] = set()
+        self.skipped = 0.0
+        self._proxy = InProcessProxy()
+        self._table = RoutingTable(self._proxy.settings.base_domains, ())
+        self._trust = Trust(None, "c1", lambda _: None)
+        gateway.follow = self._follow
+        self.store.checks += (*tenant_checks(lambda: (), self._trust, lambda _: True), check_pins)
+        view: Any = SimpleNamespace(
+            durable=self.store,
+            settings=self._proxy.settings,
+            hosts=lambda: (),
+            watch=SimpleNamespace(report_now=lambda: None),
+            rollouts=SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None),
+        )
+        api = ApplyApi(view, Audit("off", "gw", "c1"), Deletions(view))
+        (_, self._apply), (_, self._roll_back) = api.bounds
+        self._watcher = DomainWatcher(
+            self.store,
+            cast("Any", SimpleNamespace(look=self._look_up)),
+            "c1",
+            "gw",
+            quorum=lambda: 1,
+            wall=lambda: time.time() + self.skipped,
+        )
+
+    @property
+    def desired(self) -> Desired:
+        return self.store.desired
+
+    # ---- writes ----
+
+    async def write(self, author: str, record: Record) -> str:
+        """Write one record, as its PUT does."""
+        return await _as(author, lambda: self.store.write(record))
+
+    async def put(self, author: str, change: dict[str, Any]) -> str:
+        """Write the apps and rules of a change document one by one."""
+        records = read_document(ChangeWrite(**change))
+
+        async def write() -> None:
+            for record in records.plan(self.desired).values():
+                if record is not None:
+                    await self.store.write(record)
+
+        return await _as(author, write)
+
+    async def apply(self, author: str, change: dict[str, Any], rollout: object = None) -> str:
+        """Apply a change document, or create a rollout of it."""
+        body = json.dumps({**change, "rollout": rollout}).encode()
+        return await _as(author, lambda: self._apply(_call(author, body)))
+
+    async def roll_back(self, author: str, generation: int) -> str:
+        body = RollbackWrite(generation=generation, force=True)
+        return await _as(author, lambda: self._roll_back(_call(author, body)))
+
+    async def set_state(self, app_id: str, state: AppState) -> str:
+        app = self.desired.app(app_id)
+        return OK if app is None else await self.write(OPERATOR, replace(app, state=state))
+
+    async def claim(self, author: str, domain: str, app_id: str, state: ClaimState) -> str:
+        """Request or release a domain, and publish its proof."""
+        now = time.time()
+        self.proofs.add((domain, app_id))
+        claim = DomainClaim(domain, app_id, "a" * 32, state, mapped=True, since=now, asked=now)
+        return await self.write(author, claim)
+
+    async def check_domains(self) -> None:
+        """Have the watcher check all claims."""
+        for claim in sorted(self.desired.all_of(DomainClaim), key=lambda c: (c.domain, c.app_id)):
+            await self._watcher.look(claim)
+
+    async def _look_up(self, claim: DomainClaim, proof: object = None) -> Seen:
+        found = PROVEN if (claim.domain, claim.app_id) in self.proofs else _GONE
+        return Seen(DomainProof.TXT, found, "")
+
+    # ---- rollouts ----
+
+    async def step(self, rollout_id: str) -> None:
+        """Start the next wave of a rollout, or else acknowledge the current one."""
+
+        def events(machine: RolloutMachine, rollout: Rollout) -> None:
+            try:
+                machine.act("promote" if rollout.progress.wave else "start", "ann", "ann")
+            except ActRefused:
+                machine.hear({GATEWAY: WaveAnswer.ACKED}, {})
+
+        await advance(self.store, rollout_id, events)
+
+    async def lead(self) -> None:
+        """Do what the leader does by itself."""
+        for rollout, pinned in [*under_way(self.desired)]:
+            await reauthorize(self.store, rollout.id)
+            if rollout.progress.state.over:
+                await finish(self.store, rollout, pinned, GATEWAY)
+
+    def rollouts(self) -> list[Rollout]:
+        """Return the rollouts that still pin records."""
+        return [rollout for rollout, _ in under_way(self.desired)]
+
+    # ---- the result ----
+
+    def sides(self) -> Iterator[Desired]:
+        """Yield the state, and the state of each rollout that has traffic."""
+        yield self.desired
+        for _, _, after in self._trials():
+            yield after
+
+    def routes(self, hostnames: Collection[str]) -> dict[str, list[VirtualHost]]:
+        """Return the apps that get requests for each name, starting with the old side's."""
+        table = self._table
+        trials = [
+            TrialTable(trial_of(rollout, pinned, after, 100), table, None, None)
+            for rollout, pinned, after in self._trials()
+        ]
+        chooser = SideChooser(trials, table, self._proxy.proxy.filters, lambda *_: None)
+        routes = {}
+        for name in hostnames:
+            exchange = self._proxy.exchange("any")
+            exchange.request.authority = name.encode()
+            side = chooser.choose(exchange)
+            snapshots = [table.snapshot] if side is None else [table.snapshot, side.table()]
+            found = (snapshot.lookup(name.encode()) for snapshot in snapshots)
+            routes[name] = [vhost for vhost in found if vhost is not None]
+        return routes
+
+    def serving(self, hostname: str) -> set[str]:
+        """Return the active apps that get requests for a name, on any side."""
+        routed = self.routes([hostname])[hostname]
+        return {vhost.app_id for vhost in routed if vhost.policy.state is AppState.ACTIVE}
+
+    def _trials(self) -> Iterator[tuple[Rollout, Any, Desired]]:
+        for rollout, pinned in under_way(self.desired):
+            if rollout.progress.wave and not rollout.progress.state.undone:
+                yield rollout, pinned, self.desired.after(pinned.over(self.desired))[0]
+
+    def _follow(self, desired: Desired, difference: StateDifference) -> None:
+        updates = {app_id: desired.update(app_id) for app_id in difference.apps}
+        self._table.register(
+            [one for one in updates.values() if isinstance(one, AppUpdate | DomainUpdate)],
+            [app_id for app_id, one in updates.items() if one is None],
+        )
+        self._table.publish()
+        self._trust.enrol(desired.all_of(Enrolment))
+
+
+def _rights(author: str) -> ServiceRights:
+    return UNBOUNDED if author == OPERATOR else ServiceRights(frozenset({author}))
+
+
+def _call(author: str, body: object) -> Call:
+    caller = Caller(Role.SERVICE, "issuer", author, author, rights=_rights(author))
+    request: Any = _Request({REQUEST_ID: "request"})
+    return Call(request, caller, {}, None, body, Right.WRITE)
+
+
+async def _as(author: str, write: Callable[[], Awaitable[object]]) -> str:
+    token = AUTHORSHIP.set(Authorship(author, "request", GATEWAY, rights=_rights(author)))
+    try:
+        await write()
+    except NameTaken:
+        return "name_taken"
+    except (ApiError, ChangeRefused) as error:
+        return error.reason
+    finally:
+        AUTHORSHIP.reset(token)
+    return OK
