@@ -476,7 +476,7 @@ class LiveStreams:
         self, response: web.StreamResponse, call: Call, followed: dict[str, _Answer]
     ) -> None:
         loop, request = asyncio.get_running_loop(), call.request
-        end = loop.time() + STREAM_SECONDS
+        end = loop.time() + min(STREAM_SECONDS, call.service.ends - time.time())
         may_write = json.dumps(call.service.issuer != READER)
         sent = dict.fromkeys(followed, 0)
         sent_at = 0.0

@@ -18,6 +18,8 @@ from smartgw.api import page
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
 from smartgw.api.callers.page_sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
+from smartgw.api.operations import Call
+from smartgw.callers.tokens import Caller, Role
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.events import EventKind
 from smartgw_hosts.registry.records import HostRecord
@@ -25,6 +27,7 @@ from tests.support.api.fakes import FakeGateway, FakeHost, api_of
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of
 from tests.support.problems.hosts import host, problems
+from tests.support.servers import PATIENCE
 
 
 class Visitor:
@@ -83,6 +86,16 @@ async def visitor() -> AsyncIterator[Visitor]:
     async with serving(application) as address, ClientSession() as session:
         operator = credentials.operator._token
         yield Visitor(session, address, operator, gateway, application, credentials)
+
+
+async def test_a_stream_ends_when_its_token_expires(
+    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller = Caller(Role.SERVICE, "issuer", "ann", "ann", ends=time.time() + 1)
+    monkeypatch.setattr(Call, "service", caller)
+    stream = await visitor.follow("events")
+    assert stream.status == 200
+    await asyncio.wait_for(stream.read(), PATIENCE)
 
 
 async def test_a_link_signs_in_once_and_only_to_read(visitor: Visitor) -> None:
