@@ -26,6 +26,7 @@ from smartgw.state.durable import (
     NameTaken,
 )
 from smartgw.state.records import key_of
+from smartgw.state.tenants.entitlements import tenant_in
 
 RolloutEvents = Callable[[RolloutMachine, Rollout], None]
 """Tells the machine of a rollout what has happened."""
@@ -131,6 +132,9 @@ def _refusal(durable: DurableState, rollout: Rollout) -> str:
     pinned = next((found for one, found in under_way(desired) if one.id == rollout.id), None)
     if pinned is None:
         return ""
+    for name in () if rollout.rights.sees(None) else rollout.tenants or ():
+        if tenant_in(desired, name).suspended:
+            return f"its tenant {name} is suspended"
     try:
         check_later_facts(desired, rollout.id, pinned)
         if not rollout.rights.sees(None):

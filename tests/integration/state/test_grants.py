@@ -160,6 +160,14 @@ async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, st
     assert writes.desired.app("late") is None
 
 
+async def test_suspending_a_tenant_rolls_back_its_rollouts(writes: TenantWrites) -> None:
+    assert await writes.apply("acme", apps(late={"tenant": "acme"}), STAGED) == OK
+    await writes.step(writes.rollouts()[0].id)
+    await writes.store.write(Tenant("acme", suspended=True))
+    await writes.lead()
+    assert writes.rollouts()[0].progress.why == "its tenant acme is suspended"
+
+
 async def test_a_hostname_cannot_be_added_below_another_tenants_wildcard(
     writes: TenantWrites,
 ) -> None:
