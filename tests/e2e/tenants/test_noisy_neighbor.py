@@ -9,7 +9,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,10 @@ from tests.support.tenant_gateways import Platform, Told, platform_of
 from tests.support.upstreams import Upstream, serve
 
 LOWERED = {"api_keys": 5, "domains": 5, "secrets": 5, "remote_gateways": 2, "rollouts": 1}
-"""Quotas that take one API call per unit. All others keep their defaults."""
+"""Quotas that take one API call per unit."""
+WRITE_RATE = {"writes_per_minute": 20}
+"""Set at the end, because a busy machine does not manage the default number of writes."""
+RECORD: dict[str, Any] = {"networks": ["127.0.0.0/8"]}
 MAX_GROWTH_MIB = 300
 REWRITES = 6
 
@@ -143,6 +147,37 @@ class NoisyTenant:
         self.fill("rules_bytes", lambda n: self.rules(f"n{10 + n}", padding))
         self.call("POST", "changes", {"note": "x" * (1 << 20)})
 
+    def exhaust_api(self) -> None:
+        """Reach the quotas on API requests. The tenant cannot write for a while after that."""
+
+        def reach(quota: str, method: str, path: str, body: object = None) -> None:
+            def reached() -> bool:
+                self.call(method, path, body)
+                return quota in self.exceeded
+
+            wait_until(reached, what=quota)
+
+        headers = {
+            "Authorization": f"Bearer {self._token}",
+            "Content-Type": "application/json",
+            "Content-Length": "2",
+        }
+        port = self._platform.gateway.internal_port
+        with ExitStack() as stalled:
+
+            def stall_more() -> bool:
+                """Start writes whose bodies never arrive. Return whether the quota is used up."""
+                for _ in range(8):
+                    connection = stalled.enter_context(closing(HTTPConnection("127.0.0.1", port)))
+                    connection.request("PUT", "/api/v3/apps/n5", headers=headers)
+                return self.call("GET", "apps/n5").status == 429
+
+            wait_until(stall_more, what=lambda: self.writes)
+            self._platform.done("GET", "apps/quiet", token=token(tenants=["quiet"]))
+        reach("write_bytes_per_minute", "POST", "changes", {"note": "x" * 900_000})
+        self._platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED | WRITE_RATE})
+        reach("writes_per_minute", "PUT", "apps/n5", {})
+
     def rewrite_rules(self) -> None:
         self.rewrites += self.rules("n4", many_routes(next(self._numbers))).status == 200
 
@@ -163,9 +198,8 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
         platform_of(processes={"workers": 2}) as platform,
     ):
         gateway = platform.gateway
-        loopback = {"networks": ["127.0.0.0/8"]}
-        platform.done("PUT", "tenants/noisy", loopback | {"quotas": LOWERED})
-        platform.done("PUT", "tenants/quiet", loopback)
+        platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED})
+        platform.done("PUT", "tenants/quiet", RECORD)
         limit = {"limit": {"requests": 100_000, "window": 1}}
         rules = {
             "routes": [{"name": "all", "to": "u", "plugins": [limit]}],
@@ -202,7 +236,8 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
                 platform.done("POST", "changes", change, token(tenants=["quiet"]))
                 deployed = seconds_until("new", b"deployed")
                 assert gateway.internal("/readyz")[0] == 200
-                platform.done("PUT", "tenants/noisy", {"quotas": LOWERED, "suspended": True})
+                noisy.exhaust_api()
+                platform.done("PUT", "tenants/noisy", RECORD | {"suspended": True})
                 suspended = seconds_until("n4", b"app_suspended")
                 seconds_until("n999", b"app_suspended")
                 assert noisy.rules("n4", {}).status in (403, 429)
@@ -218,4 +253,4 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
     )
     assert statuses.keys() == {200}
     assert max(memory) - memory[0] < MAX_GROWTH_MIB
-    assert "write_bytes" in noisy.exceeded
+    assert noisy.exceeded >= {"write_bytes", "write_bytes_per_minute", "writes_per_minute"}
