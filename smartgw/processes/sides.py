@@ -50,12 +50,7 @@ class TrialTable:
         return replace(app, policy=policy, rules=None)
 
     def has_facts_of(self, vhost: VirtualHost) -> bool:
-        """Return False if an app was suspended or closed since this table was made (16.3).
-
-        The names of a suspended app never get the new rules, which may give them to another app.
-        """
-        if vhost.policy.state is AppState.SUSPENDED:
-            return False
+        """Return False if an app was suspended or closed since this table was made (16.3)."""
         app = self.apps.get(vhost.app_id)
         if app is not None:
             return _facts(app.policy) == _facts(vhost.policy)
@@ -97,6 +92,8 @@ class SideChooser:
             return self._of_forward(exchange.mark.app_id)
         self._filters.understand(exchange)
         vhost = _asked(exchange, self._old())
+        # The new rules may give a suspended app's name to another app.
+        suspended = vhost is not None and vhost.policy.state is AppState.SUSPENDED
         own = self._claiming(exchange.hostname)
         if vhost is not None:
             own = own or self._by_app.get(vhost.app_id)
@@ -113,7 +110,7 @@ class SideChooser:
         for one in trials:
             new = has_new_rules(one.trial.rollout_id, caller, one.trial.share)
             keys.append((one.trial.rollout_id, one.trial.step, new))
-            if new and one is own and one.has_facts_of(vhost):
+            if new and one is own and not suspended and one.has_facts_of(vhost):
                 table = one.snapshot
             if new and one is self._for_all:
                 platform = one.platform

@@ -86,8 +86,8 @@ def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None
 def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
     """Raise ChangeRefused if a rollout would undo a later suspension or closing of an app.
 
-    Without its record, hosts that announce a deleted app would serve everybody. A name that a
-    suspended app gives up could be served by another app.
+    Without its record, hosts that announce a deleted app would serve everybody. A name that moves
+    from a suspended app to another app would be served again.
     """
     pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
     for key, record in pinned.change.items():
@@ -95,7 +95,8 @@ def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None
         if stored is None or stored.revision <= pinned_at or not isinstance(stored.record, App):
             continue
         app = stored.record
-        loses_names = app.state is AppState.SUSPENDED and {*app.claims} - {*claims_of(record)}
+        moves_names = any(pinned.names.get(name, key) != key for name in app.claims)
+        loses_names = moves_names and app.state is AppState.SUSPENDED
         if loses_names or (record is None and with_facts(None, app)):
             raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
 
