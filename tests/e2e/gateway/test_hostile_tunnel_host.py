@@ -128,4 +128,4 @@ def test_a_host_cannot_set_the_gateways_own_response_headers(
         host.tunnel.send(response(host.next_request(), *((name, "forged") for name in names)))
         answer = client.head()
     assert answer.status == 200
-    assert [name for name in names if "forged" in answer.all(name)] == []
+    assert [name for name in names if b"forged" in answer.all(name)] == []

@@ -112,7 +112,9 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         wait_until(lambda: bool(kept()))
         assert [(each["reason"], each["app_id"]) for each in kept()] == [("rate_limited", host.app)]
         # 17.1: no token is needed there, so nothing is told of apps and clients.
-        (line,) = json.loads(one.internal("/readyz")[1])["degraded"]
+        degraded = json.loads(one.internal("/readyz")[1])["degraded"]
+        # A busy machine adds gateway_overloaded.
+        (line,) = (line for line in degraded if not line.startswith("gateway_overloaded: "))
         assert line.startswith("config_rejected: ")
         one.config.write_text(text)
         os.kill(one.pid, signal.SIGHUP)
