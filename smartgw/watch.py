@@ -212,7 +212,8 @@ class ProblemWatch:
     async def stop(self) -> None:
         """Tell the others that this gateway ends in order, and stop."""
         await end(*self._tasks)
-        self.usage.add(self._gateway.take_traffic().calls)
+        traffic = self._gateway.take_traffic()
+        self.usage.add(traffic.calls, traffic.tenants)
         await self.usage.stop()
         if self._tasks:
             self.report_now(leaving=True)
@@ -340,7 +341,7 @@ class ProblemWatch:
         classes = self._figures.counters.requests
         self.traffic.add(traffic, now, (sum(classes), classes[5]))
         self.apps.add(traffic, self._is_registered)
-        self.usage.add(traffic.calls)
+        self.usage.add(traffic.calls, traffic.tenants)
         await self._follow_clusters()
         faults = await self._search(now)
         for _ in self.traffic.remember():

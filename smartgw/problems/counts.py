@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from smartgw.problems.requests import WrongRequest
+from smartgw.table_quota import TableQuota
 
 MAX_KEYS: Final = 1000
-"""Pairs of app and host, and of app and refused client, between two reports."""
+"""Rows of one tenant in each table of `TrafficCounts`, between two reports."""
 MAX_WRONG: Final = 5000
 ANONYMOUS: Final = "(anonymous)"
 UNKNOWN: Final = "(unknown)"
@@ -74,6 +75,8 @@ class TrafficCounts:
             apps whose records speak of callers or costs.
         wrong: the last requests that went wrong. `add` leaves them out.
         sides: the requests for apps in rollouts, and those that went wrong, by `SideKey`.
+        tenants: the tenant of each counted app. It stays empty if there is only one tenant.
+        quotas: the rows that each tenant holds, by the name of the table.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -84,6 +87,8 @@ class TrafficCounts:
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
     sides: dict[SideKey, list[int]] = field(default_factory=dict)
+    tenants: dict[str, str] = field(default_factory=dict)
+    quotas: dict[str, TableQuota] = field(default_factory=dict)
 
     def count(
         self, app_id: str, host_id: str, status: int, duration: float, *, answered: bool = True
@@ -105,22 +110,25 @@ class TrafficCounts:
 
     def refuse(self, app_id: str, client: str, count: int = 1) -> None:
         """Count requests over the rate limit."""
-        _count(self.refused, (app_id, client), count)
+        self._count("refused", self.refused, (app_id, client), count)
 
     def fail(self, app_id: str, reason: str) -> None:
         """Count an error of the gateway."""
-        _count(self.errors, (app_id, reason), 1)
+        self._count("errors", self.errors, (app_id, reason), 1)
 
     def choose(self, app_id: str, route: str, upstream: str) -> None:
         """Count a request that got an upstream of a route."""
-        _count(self.upstreams, (app_id, route, upstream), 1)
+        self._count("upstreams", self.upstreams, (app_id, route, upstream), 1)
 
     def call(self, key: CallKey, numbers: list[int]) -> None:
         """Add numbers of `calls`."""
         known = self.calls.get(key)
         if known is None:
-            if len(self.calls) >= MAX_KEYS:
-                key = (OTHER, OTHER, *key[2:])
+            app_id, _, status, refused = key
+            if not self._take_row("calls", app_id):
+                # Usage is billed, so it stays with its app. Keeping only the class of the status
+                # limits these rows to a few per app.
+                key = (app_id, OTHER, status // 100 * 100, refused)
             known = self.calls.setdefault(key, [0] * len(numbers))
         for place, number in enumerate(numbers):
             known[place] += number
@@ -138,6 +146,7 @@ class TrafficCounts:
     def add(self, other: "TrafficCounts") -> "TrafficCounts":
         """Add other counts to these, as far as there is room. Return what was added."""
         added = TrafficCounts()
+        self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
             self.call(call, numbers)
         for side, numbers in other.sides.items():
@@ -148,29 +157,42 @@ class TrafficCounts:
             if (host := self._host(key)) is not None:
                 host.add(counts)
                 added.hosts[key] = counts
-        for mine, theirs, new in (
-            (self.refused, other.refused, added.refused),
-            (self.errors, other.errors, added.errors),
+        for table, mine, theirs, new in (
+            ("refused", self.refused, other.refused, added.refused),
+            ("errors", self.errors, other.errors, added.errors),
         ):
-            new.update({key: count for key, count in theirs.items() if _count(mine, key, count)})
+            for key, count in theirs.items():
+                if self._count(table, mine, key, count):
+                    new[key] = count
         for chosen, times in other.upstreams.items():
-            if _count(self.upstreams, chosen, times):
+            if self._count("upstreams", self.upstreams, chosen, times):
                 added.upstreams[chosen] = times
         return added
 
     def _host(self, key: tuple[str, str]) -> HostCounts | None:
         host = self.hosts.get(key)
-        if host is None and len(self.hosts) < MAX_KEYS:
+        if host is None and self._take_row("hosts", key[0]):
             host = self.hosts[key] = HostCounts()
         return host
 
+    def _count(self, table: str, counts: dict[Any, int], key: tuple[str, ...], count: int) -> bool:
+        """Add a count whose key begins with an app id. Return False if there is no room."""
+        if key not in counts and not self._take_row(table, key[0]):
+            return False
+        counts[key] = counts.get(key, 0) + count
+        return True
 
-def _count(counts: dict[Any, int], key: tuple[str, ...], count: int) -> bool:
-    """Add a count. Return False if there is no room."""
-    if len(counts) >= MAX_KEYS and key not in counts:
-        return False
-    counts[key] = counts.get(key, 0) + count
-    return True
+    def _take_row(self, table: str, app_id: str) -> bool:
+        """Charge a new row to the tenant of an app. Return False if its share is used up."""
+        quota = self.quotas.get(table)
+        if quota is None:
+            quota = TableQuota(MAX_KEYS)
+            self.quotas[table] = quota
+        tenant = self.tenants.get(app_id, "")
+        if not quota.available(tenant):
+            return False
+        quota.add(tenant)
+        return True
 
 
 def add_up(counts: dict[str, int], name: str, step: int) -> None:

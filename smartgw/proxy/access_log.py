@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 
 from smartgw.problems.counts import SideKey, TrafficCounts
-from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, wrong_request
+from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, wrong_request
 
 FLUSH_INTERVAL = 0.1
 # A slice of 256 lines, or of so many bytes of targets, holds the loop for well under a millisecond.
@@ -235,7 +235,7 @@ class AccessLog:
         """Count and write the next slice of lines. Return whether the slice was full."""
         entries = self._entries
         while len(entries) > self._max_entries:
-            entries.popleft()
+            count_usage(entries.popleft(), self._traffic)
             self._dropped += 1
         batch: list[Entry] = []
         size = 0

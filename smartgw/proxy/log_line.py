@@ -51,6 +51,7 @@ Entry = tuple[
     str | None,  # the route that the app's rules have found
     str | None,  # the upstream of that route
     CallCost | None,  # None where the app's record says nothing of callers and costs
+    str,  # `Exchange.tenant`, which is counted but not logged
 ]
 _Text = str | None
 _Ending = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
@@ -68,6 +69,7 @@ _FORWARD: Final = 16
 _ROUTE: Final = 19
 _UPSTREAM: Final = 20
 _COST: Final = 21
+_TENANT: Final = 22
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
@@ -136,6 +138,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         route,
         upstream,
         _cost_of(exchange) if known else None,
+        exchange.tenant,
     )
 
 
@@ -163,6 +166,8 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         app_id = entry[_APP]
         if app_id is None:
             continue
+        if tenant := entry[_TENANT]:
+            into.tenants[app_id] = tenant
         # An error of ours is nothing that the host has answered.
         answered = reason is None
         into.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
@@ -178,6 +183,15 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         # Who is over a budget has used what was granted. A higher limit would not help.
         if reason == _RATE_LIMITED and not _has_reserved(entry[_COST]):
             into.refuse(app_id, entry[_CLIENT])
+
+
+def count_usage(entry: Entry, into: TrafficCounts) -> None:
+    """Count only the billable usage of a request, for an entry that is dropped under overload."""
+    app_id = entry[_APP]
+    if app_id is not None and entry[_COST] is not None:
+        if tenant := entry[_TENANT]:
+            into.tenants[app_id] = tenant
+        _count_call(entry, into)
 
 
 def _has_reserved(cost: CallCost | None) -> bool:
@@ -268,6 +282,7 @@ class Formatter:
             route,
             upstream,
             cost,
+            _,
         ) = entry
         if _QUERY in target:
             target = target[: target.index(b"?") + 1]

@@ -6,10 +6,13 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from smartgw.problems.counts import OTHER, CallKey
+from smartgw.table_quota import TableQuota
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_ROWS: Final = 10_000
-"""Pairs of app and caller on a day at one gateway. Further ones are added up."""
+"""One tenant's pairs of app and caller on a day at one gateway. Further ones are added up."""
+_GUARANTEED_ROWS: Final = 1_000
+"""Rows that a tenant gets, however many the other tenants have."""
 MAX_DAYS: Final = 31
 """Days in memory, without a state that they are written to. The oldest one goes first."""
 MAX_DOCUMENT: Final = 50_000
@@ -43,6 +46,25 @@ class UsageSums:
 _NAMES: Final = tuple(each.name for each in fields(UsageSums))
 
 
+class _Day:
+    """The rows of one day, shared among tenants."""
+
+    def __init__(self) -> None:
+        self.rows: dict[Pair, UsageSums] = {}
+        self._callers = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
+        self._apps = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
+
+    def row(self, tenant: str, app_id: str, caller: str) -> UsageSums:
+        """Return a caller's row or, beyond the quotas, that of its app or its tenant."""
+        for pair, quota in (((app_id, caller), self._callers), ((app_id, OTHER), self._apps)):
+            if pair not in self.rows and quota.available(tenant):
+                quota.add(tenant)
+                self.rows[pair] = UsageSums()
+            if pair in self.rows:
+                return self.rows[pair]
+        return self.rows.setdefault((OTHER, f"(tenant {tenant})" if tenant else OTHER), UsageSums())
+
+
 class UsageBook:
     """The days that this gateway has not written yet, and the last ones that it has.
 
@@ -52,29 +74,32 @@ class UsageBook:
 
     def __init__(self) -> None:
         self.changed: set[str] = set()
-        self._days: dict[str, dict[Pair, UsageSums]] = {}
+        self._days: dict[str, _Day] = {}
 
-    def add(self, day: str, calls: Mapping[CallKey, Sequence[int]]) -> None:
-        """Add the counts of a period of this day."""
+    def add(
+        self,
+        day: str,
+        calls: Mapping[CallKey, Sequence[int]],
+        tenants: Mapping[str, str] | None = None,
+    ) -> None:
+        """Add the counts of a period of this day. `tenants` maps app ids to their tenants."""
         if not calls:
             return
         if day not in self._days and len(self._days) >= MAX_DAYS:
             oldest = min(self._days)
             del self._days[oldest]
             self.changed.discard(oldest)
-        rows = self._days.setdefault(day, {})
+        rows = self._days.setdefault(day, _Day())
         for (app_id, caller, _, refused), numbers in calls.items():
-            pair = app_id, caller
-            if pair not in rows and len(rows) >= MAX_ROWS:
-                pair = OTHER, OTHER
+            tenant = tenants.get(app_id, "") if tenants else ""
             requests, *others = numbers
             counts = (0, requests) if refused else (requests, 0)
-            rows.setdefault(pair, UsageSums()).add((*counts, *others))
+            rows.row(tenant, app_id, caller).add((*counts, *others))
         self.changed.add(day)
 
     def rows(self, day: str) -> Mapping[Pair, UsageSums]:
         """Return the sums of a day."""
-        return self._days.get(day, {})
+        return self._days[day].rows if day in self._days else {}
 
     def documents(self, day: str) -> list[bytes]:
         """Return the sums of a day as JSON, in documents of limited size."""

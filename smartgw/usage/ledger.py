@@ -61,9 +61,11 @@ class UsageLedger:
             await end(self._task)
             await self._write()
 
-    def add(self, calls: Mapping[CallKey, Sequence[int]]) -> None:
-        """Add the counts since the last call."""
-        self._book.add(today().isoformat(), calls)
+    def add(
+        self, calls: Mapping[CallKey, Sequence[int]], tenants: Mapping[str, str] | None = None
+    ) -> None:
+        """Add the counts since the last call. `tenants` maps app ids to their tenants."""
+        self._book.add(today().isoformat(), calls, tenants)
 
     async def read(self, first: date, last: date) -> Mapping[str, Mapping[Pair, UsageSums]]:
         """Return the usage at all gateways by day, app and caller. Raises UsageUnavailable."""

@@ -36,4 +36,5 @@ def entry(
         "api",
         "v2",
         None,
+        "",
     )

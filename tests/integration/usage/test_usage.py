@@ -42,7 +42,7 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = dict(row for document in documents for row in read_document(document))
     assert len(rows) == 3_001
     assert rows["chat", "key7"] == [1, 0, 2, 3, 4, 5]
-    assert rows[OTHER, OTHER] == [100, 0, 200, 300, 400, 500]
+    assert rows["chat", OTHER] == [100, 0, 200, 300, 400, 500]
 
 
 def test_documents_of_others_are_refused() -> None:
