@@ -26,10 +26,12 @@ from smartgw.api.callers.page_sign_in import READER
 from smartgw.api.metering import ServiceRates
 from smartgw.api.rights import allow, need, unknown
 from smartgw.api.tenant_admission import TenantAdmission
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.callers.rights import Right
 from smartgw.callers.tokens import Caller, Role
 from smartgw.state.durable import DurableState, StateUnavailable
 from smartgw.state.tenants.suspension import suspension_message
+from smartgw.tenants.records import GatewayApart, gateway_key
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BODY: Final = 64 << 10
@@ -309,10 +311,22 @@ class AccessGuard:
         Yields:
             The function to call for each chunk of the request body.
         """
-        if caller is None or (tenants := caller.rights.tenants) is None:
+        admission = self._admission
+        if operation.access is Access.GATEWAY and (served := self._gateway_tenants(caller)):
+            # Their number has a quota, and their reports follow the writes of all tenants.
+            remote = admission.remote_gateways
+            with remote.request(served, internal=self._internal, fair_share_only=True):
+                yield _unmetered
+            return
+        tenants = None if caller is None else caller.rights.tenants
+        if caller is not None and caller.role is Role.SESSION and operation.concerns is About.APP:
+            admission = admission.sessions
+            tenants = self._app_tenants(request, operation)
+            if operation.writes and tenants:
+                self._refuse_if_suspended(tenants)
+        if tenants is None:
             yield _unmetered
             return
-        admission = self._admission
 
         def on_bytes(chunk: int, total: int) -> None:
             admission.check_size(tenants, total)
@@ -329,6 +343,28 @@ class AccessGuard:
                 if large or (operation.dry_runs and not operation.takes):
                     await stack.enter_async_context(admission.large_write(tenants))
             yield on_bytes if operation.writes else _unmetered
+
+    def _gateway_tenants(self, caller: Caller | None) -> frozenset[str] | None:
+        """Return the tenants of a remote gateway, or None if it serves the platform's own apps."""
+        durable = self._durable()
+        if durable is None or caller is None:
+            return None
+        gateway = durable.desired.record(gateway_key(caller.subject))
+        if not isinstance(gateway, GatewayApart) or DEFAULT_TENANT in gateway.tenants:
+            return None
+        return frozenset(gateway.tenants)
+
+    def _app_tenants(self, request: web.Request, operation: Operation) -> frozenset[str] | None:
+        """Return the tenant of the app in a request's path, or None for the platform's own app.
+
+        The set is empty for an unknown app, so that all such requests share one account.
+        """
+        durable = self._durable()
+        app_id = _path(operation, request.rel_url.raw_path)["app_id"]
+        tenant = None if durable is None else durable.desired.tenant_of(app_id)
+        if tenant == DEFAULT_TENANT:
+            return None
+        return frozenset(() if tenant is None else (tenant,))
 
     def notice(self, request: web.Request) -> None:
         """Charge a service to its own window at an operation that is open to all.

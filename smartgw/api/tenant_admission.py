@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import cached_property
 from typing import Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -39,22 +40,41 @@ class TenantAdmission:
 
     Args:
         durable: returns the store with the records of tenants, or None without one.
+        at_listener: the requests in progress at each listener, if shared with another instance.
     """
 
-    def __init__(self, durable: Callable[[], DurableState | None]) -> None:
+    def __init__(
+        self, durable: Callable[[], DurableState | None], at_listener: Counter[bool] | None = None
+    ) -> None:
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
-        self._at_listener: Counter[bool] = Counter()
+        self._at_listener: Counter[bool] = Counter() if at_listener is None else at_listener
         self._large: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
 
+    @cached_property
+    def sessions(self) -> "TenantAdmission":
+        """The accounts for sessions that call a tenant's apps.
+
+        They are separate because any signed-in user could otherwise use up the tenant's quotas.
+        """
+        return TenantAdmission(self._durable, self._at_listener)
+
+    @cached_property
+    def remote_gateways(self) -> "TenantAdmission":
+        """The accounts for a tenant's remote gateways, whose long polls are always in progress."""
+        return TenantAdmission(self._durable, self._at_listener)
+
     @contextmanager
-    def request(self, tenants: frozenset[str], *, internal: bool) -> Iterator[None]:
+    def request(
+        self, tenants: frozenset[str], *, internal: bool, fair_share_only: bool = False
+    ) -> Iterator[None]:
         """Count a request while it is in progress.
 
         Args:
             internal: which listener's connection it occupies. Tenants together get half of a
                 listener's connections, so that the operator can always connect.
+            fair_share_only: do not apply the quota `concurrent_requests`.
 
         Raises:
             ApiError: 429 if too many requests are in progress.
@@ -64,7 +84,7 @@ class TenantAdmission:
         for name in names:
             usage = self._in_progress[name]
             limit = self._tenant(name).limit(Quota.CONCURRENT_REQUESTS)
-            if usage >= limit:
+            if usage >= limit and not fair_share_only:
                 quota = Quota.CONCURRENT_REQUESTS
                 raise _exceeded(name, quota, limit=limit, usage=usage, more=1, retry_after=1)
             if not may_have_more(shared, self._at_listener[internal], usage):

@@ -46,8 +46,10 @@ from smartgw_hosts.protocol.enrolment import check_patterns
 OVERLAP_SECONDS: Final = 86_400
 MAX_OVERLAP: Final = 30 * 86_400
 LISTED_SECONDS: Final = 30 * 86_400.0
-"""Time for which a revoked key is listed. Its record is deleted later, by the next change."""
+"""Time for which a revoked key is listed. Its record is deleted by a later change."""
 _AT_ONCE: Final = 20
+_SCAN_SECONDS: Final = 600.0
+"""The interval between searches for old revoked keys, each of which reads all records."""
 _LAST_MOMENT: Final = 253_402_300_799.0
 
 _Patterns = Annotated[list[AppPattern], judged(lambda some: check_patterns(tuple(some)))]
@@ -232,6 +234,7 @@ class KeysApi:
 
     def __init__(self, durable: DurableSource, audit: Audit) -> None:
         self._durable = durable
+        self._next_scan = 0.0
         self._keys = Records(durable, audit, RecordKind.KEYS, "key", _key_json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_KEYS, self._list),
@@ -300,8 +303,9 @@ class KeysApi:
     async def _forget(self) -> None:
         """Delete some records of keys that were revoked long ago."""
         durable = self._durable()
-        if durable is None:
+        if durable is None or time.monotonic() < self._next_scan:
             return
+        self._next_scan = time.monotonic() + _SCAN_SECONDS
         oldest = time.time() - LISTED_SECONDS
         prefix = f"{KEYS}."
 
@@ -314,11 +318,14 @@ class KeysApi:
             )
 
         records = durable.desired.records.items()
-        for key, stored in (await first_rows(records, itemgetter(0), _AT_ONCE, wanted))[0]:
+        batch, found, _ = await first_rows(records, itemgetter(0), _AT_ONCE, wanted)
+        for key, stored in batch:
             try:
                 await durable.delete(key, stored.revision)
             except (Conflict, StateUnavailable):
                 return
+        if found > len(batch):
+            self._next_scan = 0.0  # the next write deletes more
 
 
 def _is_over(record: Record, oldest: float) -> bool:

@@ -1,0 +1,98 @@
+"""Sessions, remote gateways and key writes cannot take over the API (contract 16.16)."""
+
+from contextlib import AsyncExitStack
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from aiohttp.test_utils import make_mocked_request
+
+from smartgw import descriptors
+from smartgw.api import keys
+from smartgw.api.answers import ApiError
+from smartgw.api.domains import PUT_DOMAIN
+from smartgw.api.operations import AccessGuard, Operation
+from smartgw.api.records import first_rows
+from smartgw.api.tenants.bundles import POLL
+from smartgw.callers.keys import ApiKey
+from smartgw.callers.rights import ServiceRights
+from smartgw.callers.tokens import Caller, Role
+from smartgw.state.desired import Desired
+from smartgw.state.records import Record, key_of, register
+from smartgw.tenants.records import GatewayApart, Tenant
+
+SESSION = Caller(Role.SESSION, "login", "anna", "anna")
+ACME = Caller(Role.SERVICE, "ci", "ci", "ci", rights=ServiceRights(frozenset({"acme"})))
+CLAIM = "/api/v3/apps/{}/domains/www.example.org"
+
+
+def store_with(*records: Record) -> Any:
+    desired, _ = Desired().after({key_of(record): record for record in records})
+    return Mock(desired=desired, delete=AsyncMock())
+
+
+def guard_with(*records: Record) -> AccessGuard:
+    store = store_with(*records)
+    return AccessGuard(Mock(), Mock(), lambda: store, internal=False)
+
+
+async def admitted(
+    guard: AccessGuard,
+    operation: Operation,
+    caller: Caller,
+    path: str,
+    held: AsyncExitStack | None = None,
+) -> int:
+    """Return how many of 1,000 requests pass. They stay in progress while `held` is open."""
+    request = make_mocked_request(operation.method, path)
+    for number in range(1_000):
+        try:
+            async with AsyncExitStack() as own:
+                quotas = guard.within_quotas(request, operation, caller)
+                await (held or own).enter_async_context(quotas)
+        except ApiError:
+            return number
+    return 1_000
+
+
+async def test_sessions_have_an_account_for_each_tenant() -> None:
+    guard = guard_with(
+        register(app_id="shop", tenant="acme"),
+        register(app_id="blog", tenant="beta"),
+        register(app_id="own"),
+        register(app_id="off", tenant="gone"),
+        Tenant("gone", suspended=True),
+    )
+    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("shop")) == 600
+    assert await admitted(guard, PUT_DOMAIN, ACME, CLAIM.format("shop")) == 600
+    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("blog")) == 600
+    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("unknown")) == 600
+    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("own")) == 1_000
+    assert await admitted(guard, PUT_DOMAIN, SESSION, CLAIM.format("off")) == 0
+
+
+async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(descriptors, "auxiliary", lambda: 200)
+    tenants = {"edge-1": "acme", "edge-2": "acme", "edge-3": "beta", "edge-4": "default"}
+    guard = guard_with(*(GatewayApart(name, (one,), "0" * 64) for name, one in tenants.items()))
+    async with AsyncExitStack() as held:
+        polls = [
+            await admitted(guard, POLL, Caller(Role.SERVICE, "remote", name, name), "/", held)
+            for name in tenants
+        ]
+        assert polls == [50, 0, 25, 1_000]
+        assert await admitted(guard, PUT_DOMAIN, ACME, CLAIM.format("shop"), held) == 13
+
+
+@pytest.mark.parametrize(("expired", "scans"), [(0, 1), (3, 1), (30, 5)])
+async def test_key_writes_scan_again_only_while_old_keys_remain(
+    monkeypatch: pytest.MonkeyPatch, expired: int, scans: int
+) -> None:
+    scan = AsyncMock(side_effect=first_rows)
+    monkeypatch.setattr(keys, "first_rows", scan)
+    store = store_with(*(ApiKey(f"{n:012}", "0" * 64, ("*",), revoked=1.0) for n in range(expired)))
+    api = keys.KeysApi(lambda: store, Mock())
+    for _ in range(5):
+        await api._forget()
+    assert scan.await_count == scans
+    assert store.delete.await_count == min(expired, 20) * scans
