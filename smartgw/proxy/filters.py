@@ -9,8 +9,9 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from smartgw import descriptors
 from smartgw.admission.budgets import METERED
-from smartgw.admission.sharing import FairShare, may_have_more
+from smartgw.admission.sharing import FairShare, connection_limits, may_have_more
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.errors import Reason
 from smartgw.proxy import edge
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 
 _MAX_HOSTNAMES = 4_096
 _MIN_CONNECTION_SHARE: Final = 16
-"""A tenant may always have requests for this fraction of the upstream connections."""
+"""A tenant may always have requests for this fraction of the connections."""
 _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 # A name of a module is found three times faster than a member of an enumeration.
 _ACTIVE: Final[AppState] = AppState.ACTIVE
@@ -88,6 +89,7 @@ class Filters:
         """Apply settings to new requests."""
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._requests = settings.limits.requests
+        self._clients, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
         self.limits.configure(settings)
         self.callers.configure(settings.auth)
         self.calls.configure(settings)
@@ -315,15 +317,24 @@ class Filters:
         return None
 
     def _may_connect(self, tenant: str, others: int) -> bool:
-        """Return whether a tenant is within its share of the process's upstream connections.
+        """Return whether a tenant is within its share of the client and upstream connections.
 
-        With few file descriptors, these run out before `limits.requests` is reached. Each request
-        uses at most one, so the tenant's requests stand for its connections.
+        These can run out before `limits.requests` is reached, and WebSockets do not count as
+        requests. Each request or WebSocket uses at most one connection of each kind, so together
+        they stand for the tenant's connections.
         """
         pools = self._router.pools
-        busy = min(others, self._counters.upstream_connections + pools.dialling)
-        allowed = max(pools.most - busy, pools.most // _MIN_CONNECTION_SHARE, 1)
-        return self._in_flight.of_tenant(tenant) < allowed
+        counters = self._counters
+        upgraded = self._handler.upgraded.get(tenant, 0)
+        held = self._in_flight.of_tenant(tenant) + upgraded
+        # `relays` leaves out connections that are closing, which `upgraded` still counts.
+        active = others + max(counters.relays, upgraded)
+        upstreams = min(active, counters.upstream_connections + pools.dialling)
+        # With HTTP/2, many requests share one client connection.
+        clients = min(active, counters.connections)
+        if min(held, clients) >= _connection_share(self._clients, clients):
+            return False
+        return held < _connection_share(pools.most, upstreams)
 
     def choose(self, exchange: Exchange) -> Reason | None:
         """Find the route of the request by the rules of its app (15.2).
@@ -400,6 +411,11 @@ class Filters:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
+
+
+def _connection_share(limit: int, busy: int) -> int:
+    """Return how many of `limit` connections one tenant may use while `busy` are in use."""
+    return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
 
 
 def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterAction | None:

@@ -56,6 +56,7 @@ class Proxy(ExchangeHandler):
         self.counters = counters
         self.flush_queue = FlushQueue(pools.loop)
         self.shedding = False
+        self.upgraded = {}
         self._traced = settings.traces.url is not None
         self.cluster = settings.cluster
         self.router = Router(self, pools, settings.cluster)

@@ -282,6 +282,7 @@ class ExchangeHandler(ABC):
         request_names: how the header fields of clients are classified.
         trusted_request_names: the same for trusted proxies and peers' gateways.
         shedding: memory is so low that new requests are refused.
+        upgraded: the upgraded connections that are still open, by `Exchange.tenant`.
     """
 
     counters: Counters
@@ -289,6 +290,7 @@ class ExchangeHandler(ABC):
     request_names: FieldNames
     trusted_request_names: FieldNames
     shedding: bool
+    upgraded: dict[str, int]
 
     # ---- a client's connection calls ----
 

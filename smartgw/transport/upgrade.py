@@ -142,9 +142,23 @@ class WebSocketUp(RelayEnd):
 
 
 class Relay(UpgradedConnection):
-    """A pair of relay ends. Each received byte extends `deadline`."""
+    """A pair of relay ends. Each received byte extends `deadline`.
 
-    __slots__ = ("_deadlines", "_idle", "_loop", "_on_closed", "deadline", "down", "up")
+    Attributes:
+        on_released: called once when both connections are gone. That can be long after `close`,
+            if one side does not read its remaining data.
+    """
+
+    __slots__ = (
+        "_deadlines",
+        "_idle",
+        "_loop",
+        "_on_closed",
+        "deadline",
+        "down",
+        "on_released",
+        "up",
+    )
 
     def __init__(
         self,
@@ -164,6 +178,7 @@ class Relay(UpgradedConnection):
         self._deadlines = deadlines
         self._idle = idle
         self._on_closed: Callable[[Relay], None] | None = on_closed
+        self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
         self.up = WebSocketUp(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
         self.down.other, self.up.other = self.up, self.down
@@ -203,6 +218,10 @@ class Relay(UpgradedConnection):
                 end.transport.close()
         if self.down.lost and self.up.lost:
             self._deadlines.discard(self)
+            on_released = self.on_released
+            self.on_released = None
+            if on_released is not None:
+                on_released()
 
     def expire(self, now: float) -> None:
         """Abort both sides after the idle timeout. Unwritten data is lost."""

@@ -7,11 +7,13 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors, memory
 from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
 from smartgw.calls.room import BodyRoom
+from smartgw.problems.counts import add_up
 from smartgw.routing.forward_tokens import Keyring
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
@@ -187,6 +189,9 @@ class Listener(Timing):
             websocket=exchange.upgrade == b"websocket",
         )
         exchange.relay = relay
+        if exchange.tenant:
+            add_up(self.handler.upgraded, exchange.tenant, 1)
+            relay.on_released = partial(add_up, self.handler.upgraded, exchange.tenant, -1)
         self.handler.counters.relays += 1
         self.relays.add(relay)
         self.watch.discard(connection)

@@ -7,13 +7,17 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from smartgw.admission import table
 from smartgw.plugins.passwords import hash_password
 from smartgw.proxy.plugins import limits, login_services, passwords
+from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.upgrade import Relay
+from smartgw_hosts.http.heads import Bounds
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 from tests.support.servers import Valkey
@@ -78,6 +82,53 @@ async def test_more_apps_give_a_tenant_no_more_requests(quiet: str | None, scarc
         outcomes = [await gateway.send(f"app{number}") for number in range(100)]
         assert outcomes == [ADMITTED] * 50 + ["overloaded"] * 50
         assert {await gateway.send("shop") for _ in range(15)} == {ADMITTED}
+
+
+@pytest.mark.parametrize("upgrades", [False, True], ids=["streams", "websockets"])
+@pytest.mark.parametrize("scarce", ["clients", "upstreams"])
+async def test_long_lived_connections_leave_room_for_other_tenants(
+    scarce: str, upgrades: bool
+) -> None:
+    async with running(limits={"connections": 100} if scarce == "clients" else {}) as gateway:
+        proxy = gateway.proxy
+        proxy.router.pools.allow(100 if scarce == "upstreams" else 10_000)
+        listener = Listener(gateway.settings, proxy, asyncio.get_running_loop(), Mock(), Bounds())
+        gateway.put_app("shop", "quiet")
+        gateway.put_app("chat", "noisy")
+        relays: list[Relay] = []
+        for _ in range(100):
+            exchange = start(gateway, "chat")
+            if await gateway.outcome(exchange) != ADMITTED:
+                break
+            proxy.counters.connections += 1
+            proxy.counters.upstream_connections += 1
+            if upgrades:
+                relays.append(listener.new_relay(Mock(), Mock(), exchange))
+                relays[-1].join(Mock(), Mock())
+                proxy.settle(exchange)
+        assert proxy.counters.connections == 50
+        assert await gateway.send("shop") == ADMITTED
+        if upgrades:
+            # The app has closed them, but clients that do not read still hold their connections.
+            for relay in relays:
+                relay.up.connection_lost(None)
+            assert await gateway.send("chat") == "overloaded"
+            for relay in relays:
+                relay.down.connection_lost(None)
+                relay.close()
+            assert proxy.upgraded == {}
+            assert await gateway.send("chat") == ADMITTED
+
+
+@pytest.mark.parametrize("owner", [None, "other"])
+async def test_a_route_does_not_reach_the_model_hosts_of_others(owner: str | None) -> None:
+    """The budget of an upstream app does not apply behind a route, so the route must not work."""
+    async with running() as gateway:
+        gateway.put_app("gpu", owner, protocol="llm", exposure="internal")
+        route = {"name": "all", "match": [{"prefix": "/"}], "to": "model"}
+        gateway.put_app("door", "acme", {"upstreams": {"model": {"app": "gpu"}}, "routes": [route]})
+        result = await gateway.send("door", request="POST /v1/chat/completions")
+        assert result == "unresolved_upstream"
 
 
 async def test_a_slow_app_leaves_requests_for_its_own_tenant() -> None:
