@@ -5,6 +5,7 @@ a domain check (contract 16.16). They compare the state before and after the cha
 matter which record is written, or in which order.
 """
 
+import math
 from collections.abc import Iterator
 
 from smartgw.callers.keys import DEFAULT_TENANT
@@ -169,10 +170,36 @@ def _check_catalog(before: Desired, after: Desired, app_id: str, rights: Service
         raise _shared(app_id, "change llm.model")
     if dict(has.paths).keys() - dict(had.paths).keys():
         raise _shared(app_id, "add to llm.paths")
+    if action := _discount(had, has):
+        raise _shared(app_id, action)
+    if _app_budget(new) > _app_budget(old):
+        raise _shared(app_id, "raise or remove budget.app")
     if before.rules(app_id) != after.rules(app_id) and (
         _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
     ):
         raise _shared(app_id, "change rules that use rewrite, strip_path or python")
+
+
+def _discount(had: LlmTerms, has: LlmTerms) -> str | None:
+    """Return the change that makes calls cost or reserve less, or None if there is none."""
+    old = had.weights
+    new = has.weights
+    if new.input < old.input or new.cached < old.cached or new.output < old.output:
+        return "lower llm.weights"
+    if has.bytes_per_token > had.bytes_per_token:
+        return "raise llm.bytes_per_token"
+    if has.cap != had.cap:
+        return "change llm.cap"  # hosts that ignore the field would exceed the reservation
+    prices = dict(had.paths)
+    if any(units < prices[path] for path, units in has.paths):
+        return "lower a price in llm.paths"
+    return None
+
+
+def _app_budget(catalog: App | None) -> float:
+    """The budgets per caller are left to the tenant, whose API keys can replace them anyway."""
+    budget = None if catalog is None or catalog.terms is None else catalog.terms.budget
+    return math.inf if budget is None or budget.app is None else budget.app
 
 
 def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_written: bool) -> None:

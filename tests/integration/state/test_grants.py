@@ -111,6 +111,28 @@ async def test_a_tenant_cannot_widen_a_grant_on_shared_hosts(writes: TenantWrite
         assert await writes.apply("acme", change, STAGED) == expected, change
 
 
+async def test_a_tenant_cannot_make_shared_hosts_cheaper(writes: TenantWrites) -> None:
+    def priced(budget: object = None, **llm: Any) -> Change:
+        change = catalog(GRANT, **({"paths": {"POST /speech": 50}} | llm))
+        change["apps"]["chat"]["budget"] = budget or {"app": 5_000, "caller": 1_000}
+        return change
+
+    assert await writes.apply(OPERATOR, priced()) == OK
+    for change, expected in (
+        (priced(weights={"input": 0, "cached": 0}), "not_allowed"),
+        (priced(weights={"cached": 0.5}), "not_allowed"),
+        (priced(weights={"output": 0.001}), "not_allowed"),
+        (priced(bytes_per_token=100), "not_allowed"),
+        (priced(cap="max_completion_tokens"), "not_allowed"),
+        (priced(paths={"POST /speech": 1}), "not_allowed"),
+        (priced({"app": 5_001}), "not_allowed"),
+        (priced({"caller": 1_000}), "not_allowed"),
+        (priced({"app": 4_000, "caller": 2_000}, weights={"output": 2}, paths={}), OK),
+    ):
+        assert await writes.put("acme", change) == expected, change
+        assert await writes.apply("acme", change) == expected, change
+
+
 async def test_a_rollback_does_not_restore_a_withdrawn_grant(writes: TenantWrites) -> None:
     assert await writes.apply(OPERATOR, catalog(("other", "for-acme", "gpu"))) == OK
     assert await writes.roll_back("acme", writes.desired.generation) == "not_allowed"
