@@ -261,7 +261,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         404, "Not Found", _D, "destination_not_found", "This app has no such operation."
     ),
     Reason.BAD_CALL: ErrorAnswer(
-        400, "Bad Request", _D, "http_request_error", "The call cannot be read as it must be."
+        400, "Bad Request", _D, "http_request_error", "The request is invalid."
     ),
     Reason.MODEL_NOT_FOUND: ErrorAnswer(
         404, "Not Found", _D, "destination_not_found", "There is no model of this name here."
@@ -278,7 +278,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         "Bad Request",
         _D,
         "http_request_denied",
-        "The call costs more than its budget can ever hold.",
+        "The request exceeds the entire budget; shorten the prompt or lower the output limit.",
     ),
     Reason.COUNTERS_UNAVAILABLE: ErrorAnswer(
         503,
@@ -374,7 +374,7 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         "Bad Gateway",
         _U,
         "destination_ip_prohibited",
-        "The app's host did not prove its identity.",
+        "The app's upstream failed verification, or its address is not allowed.",
     ),
     Reason.UPSTREAM_RESET: ErrorAnswer(
         502,
@@ -506,17 +506,22 @@ def _weight(parameters: Iterable[bytes]) -> float:
     return 1.0
 
 
-def members_of_models(reason: Reason, answer: ErrorAnswer, pointer: str) -> dict[str, object]:
+def members_of_models(
+    reason: Reason, answer: ErrorAnswer, pointer: str, detail: str
+) -> dict[str, object]:
     """Return the members of an error that clients of OpenAI's API look for (contract 13.16).
 
     `answer` is the response, which may have another status than usual. `pointer` is the JSON
-    pointer of the wrong member, or empty.
+    pointer of the wrong member, or empty. `detail` is repeated in `message`, because these clients
+    may show nothing else in their exceptions.
     """
     status = answer.status
     kind = "server_error" if status >= 500 else _KINDS.get(status, "invalid_request_error")
     code = "no_capacity" if reason is Reason.NO_UPSTREAM else reason.value
     told: dict[str, object] = {"status": status, "type": kind}
     told |= {"param": pointer[1:] or None, "code": code}
+    if detail:
+        told["message"] = f"{answer.text} Details: {detail}"
     return {"pointer": pointer, **told} if pointer else told
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
+from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.callers.terms import TERMS, read_callers
 from smartgw.cli import CommandError, known, traffic
 from smartgw.cli.endpoint import (
@@ -24,6 +25,7 @@ from smartgw.cli.endpoint import (
 )
 from smartgw.cli.layout import beside, listing, plural, tell
 from smartgw.cli.parser import argument
+from smartgw.cli.tenants import suspended_tenants
 from smartgw.cli.waiting import WAIT, conclude, patient
 from smartgw.routing.policy import read_sticky
 
@@ -79,7 +81,12 @@ def run(args: argparse.Namespace) -> int:
         app = known.found(gateways, args.app, ask_any(gateways, "GET", path)[1])
         found = traffic.traffic_of(gateways, args.app)
         ruled = ask_any(gateways, "GET", f"{path}/routes?limit=1")[1]
-        lines = (*_members(app), *_rules(args.app, ruled), *traffic.described(found))
+        lines = (
+            *_suspension_notes(gateways, app),
+            *_members(app),
+            *_rules(args.app, ruled),
+            *traffic.described(found),
+        )
         tell({**app, "traffic": found}, lines, as_json=args.json)
         return name_silent("apps", found)
     gateways, query = patient(args)
@@ -93,16 +100,37 @@ def run(args: argparse.Namespace) -> int:
 def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
     wanted = {"state": args.state} if args.state else None
     found = listed(gateways, "/api/v3/apps", "apps", wanted)
-    tell(found, [*outdated(found), *_table(found["apps"])], as_json=args.json)
+    suspended = _suspended_tenants(gateways, found["apps"])
+    tell(found, [*outdated(found), *_table(found["apps"], suspended)], as_json=args.json)
 
 
-def _table(apps: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _suspended_tenants(
+    gateways: Sequence[ApiEndpoint], apps: Sequence[Mapping[str, Any]]
+) -> set[str]:
+    """Return the suspended tenants of these apps. The apps' own `state` does not reflect that."""
+    tenants = {app["tenant"] for app in apps if app.get("tenant")}
+    return tenants & suspended_tenants(gateways) if tenants else set()
+
+
+def _suspension_notes(gateways: Sequence[ApiEndpoint], app: Mapping[str, Any]) -> Iterator[str]:
+    for tenant in _suspended_tenants(gateways, [app]):
+        yield f'Tenant "{tenant}" is suspended, so this app returns 503.'
+
+
+def _table(apps: Sequence[Mapping[str, Any]], suspended: set[str]) -> Iterator[str]:
+    show_tenants = any(app.get("tenant") for app in apps)
     rows = []
     for app in apps:
         origins = "its own CORS" if app["own_cors"] else _short(app["origins"])
         limit = "-" if app["limit"] is None else str(app["limit"])
-        rows.append((app["app_id"], app["state"], _short(app["served"]), limit, origins))
-    heads = ("APP", "STATE", "SERVED AS", "LIMIT", "ORIGINS")
+        state = "tenant suspended" if app.get("tenant") in suspended else app["state"]
+        row = [app["app_id"], state, _short(app["served"]), limit, origins]
+        if show_tenants:
+            row.insert(1, app.get("tenant") or DEFAULT_TENANT)
+        rows.append(row)
+    heads = ["APP", "STATE", "SERVED AS", "LIMIT", "ORIGINS"]
+    if show_tenants:
+        heads.insert(1, "TENANT")
     return listing(heads, rows, "no app is registered; smartgw apps set APP")
 
 
@@ -174,11 +202,15 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
         return wanted
 
     answer = change(gateways, args.app, changed, query)
+    if answer.status == 404 and answer.detail("reason") == "unknown_app":
+        # The API treats another tenant's app as missing, even when it is written.
+        raise CommandError(f'App ID "{args.app}" is taken by another tenant. Choose another ID.')
     app = done(answer, (200, 201))
     names = ", ".join(app["served"]) or "no hostname"
     what = "is registered and" if answer.status == 201 else "is"
     where = "served as" if app["state"] == "active" else "and reserves"
-    return conclude(args, app, [f"{args.app} {what} {app['state']}, {where} {names}"])
+    summary = f"{args.app} {what} {app['state']}, {where} {names}"
+    return conclude(args, app, [summary, *_suspension_notes(gateways, app)])
 
 
 def _named(args: argparse.Namespace) -> dict[str, Any]:

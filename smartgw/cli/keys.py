@@ -2,9 +2,12 @@
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
+from urllib.parse import quote
 
-from smartgw.cli import known
+from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.cli import CommandError, known
 from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
@@ -46,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
         return name_absent("keys", gateways)
     if args.action == "create":
         said = known.found(gateways, "", ask_any(gateways, "POST", _PATH, _named(args))[1], (201,))
-        tell(said, _shown(said), as_json=args.json)
+        tell(said, chain(_shown(said), _tenant_warnings(gateways, said)), as_json=args.json)
         return 0
     path = f"{_PATH}/{args.key}"
     if args.action == "revoke":
@@ -78,6 +81,25 @@ def _look(gateways: Sequence[ApiEndpoint], path: str, args: argparse.Namespace) 
     return 0
 
 
+def _tenant_warnings(gateways: Sequence[ApiEndpoint], key: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each named app that the key cannot open because of its tenant."""
+    for app_id in key["apps"]:
+        if "*" in app_id:
+            continue
+        try:
+            answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
+        except CommandError:
+            return  # The key has been created, so the command has succeeded.
+        if answer.status != 200:
+            continue
+        tenant = answer.body["tenant"] or DEFAULT_TENANT
+        if tenant != (key["tenant"] or DEFAULT_TENANT):
+            yield (
+                f'Warning: this key will not work for "{app_id}", which belongs to tenant '
+                f'"{tenant}". Create a key with --tenant {tenant} instead.'
+            )
+
+
 def _named(args: argparse.Namespace) -> dict[str, Any]:
     """Return the members that the options set."""
     lists = {"apps": args.apps, "scopes": args.scopes, "models": args.models, "groups": args.groups}
@@ -94,7 +116,9 @@ def _named(args: argparse.Namespace) -> dict[str, Any]:
 def _shown(key: Mapping[str, Any]) -> Iterator[str]:
     yield key["key"]
     yield ""
-    yield f"Key {key['id']} opens {', '.join(key['apps'])}. Its text is shown once."
+    tenant = key["tenant"] or DEFAULT_TENANT
+    scope = "" if tenant == DEFAULT_TENANT else f" in tenant {tenant}"
+    yield f"Key {key['id']} opens {', '.join(key['apps'])}{scope}. Its text is shown once."
 
 
 def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -142,7 +166,11 @@ def _opens(**apps: Any) -> tuple[Any, ...]:
         argument("--units", metavar="N", type=between(1, 1_000_000_000), help="its budget in 60 s"),
         argument("--day", metavar="N", type=between(1, 1_000_000_000), help="its budget in a day"),
         argument("--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z"),
-        argument("--tenant", metavar="ID", help="whose apps it opens (default: default)"),
+        argument(
+            "--tenant",
+            metavar="ID",
+            help="the tenant whose apps it opens (default: your token's only tenant, else default)",
+        ),
     )
 
 

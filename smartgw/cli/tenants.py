@@ -5,16 +5,28 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
-from smartgw.cli.endpoint import GATEWAY, WHERE, action, ask_any, done, endpoints, listed, outdated
+from smartgw.cli import CommandError
+from smartgw.cli.endpoint import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    action,
+    ask_any,
+    done,
+    endpoints,
+    listed,
+    outdated,
+)
 from smartgw.cli.layout import listing, tell
 from smartgw.cli.parser import argument, between
-from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS
+from smartgw.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 
 HELP = "show and set the quotas of tenants; suspend and resume them"
 EXAMPLES = f"""\
-An app names its tenant: smartgw apps set shop --tenant acme. A tenant without a record has the
-default quotas. A lower limit applies to what is written next. A tenant's own token gets hostnames
-without a proof, and the plugin python, only where a number or a list allows them.
+Tenants are created implicitly: assign an app with `smartgw apps set shop --tenant acme`, or issue
+a token for the tenant. Every tenant starts with the default quotas, and lowering a limit affects
+only later writes. A tenant's token can add unverified hostnames only if --hostnames allows them,
+and Python plugins only if --plugins includes python.
 
 {WHERE}
 examples:
@@ -47,6 +59,12 @@ def run(args: argparse.Namespace) -> int:
         return 0
     where, read = ask_any(gateways, "GET", path)
     before = {} if read.status == 404 else done(read)
+    if not before and args.action != "set" and not _has_records(where, path):
+        # A typo must not look like a successful suspension.
+        raise CommandError(
+            f'Tenant "{args.tenant}" has no apps or other records. Check the spelling, or '
+            f"register the tenant first with: smartgw tenants set {args.tenant}"
+        )
     wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
     wanted["networks"] = wanted["networks"] or []
     quotas = {**before.get("quotas", {}), **dict(getattr(args, "quota", None) or ())}
@@ -56,8 +74,27 @@ def run(args: argparse.Namespace) -> int:
         wanted["suspended"] = args.action == "suspend"
     condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
     found = done(ask_any([where], "PUT", path, wanted, condition)[1], (200, 201))
-    tell(found, _table([found]), as_json=args.json)
+    lines = {
+        "set": _table([found]),
+        "suspend": [f'Tenant "{args.tenant}" is suspended: its apps return 503.'],
+        "resume": [f'Tenant "{args.tenant}" is active.'],
+    }
+    tell(found, lines[args.action], as_json=args.json)
     return 0
+
+
+def suspended_tenants(gateways: Sequence[ApiEndpoint]) -> set[str]:
+    """Return the suspended tenants that the token can see, or none if they cannot be listed."""
+    try:
+        tenants = listed(gateways, _PATH, "tenants")["tenants"]
+    except CommandError:
+        return set()
+    return {tenant["tenant"] for tenant in tenants if tenant.get("suspended")}
+
+
+def _has_records(gateway: ApiEndpoint, path: str) -> bool:
+    quotas = done(ask_any([gateway], "GET", f"{path}/quotas")[1])["quotas"]
+    return any(quota["usage"] for quota in quotas if quota["name"] == Quota.STORED_BYTES)
 
 
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -65,22 +102,29 @@ def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         (
             one["tenant"] + (" (suspended)" if one.get("suspended") else ""),
             "default" if one["apps"] is None else str(one["apps"]),
-            *(_shown(one[name]) for name in _MEMBERS[1:]),
+            _shown(one["routes"]),
+            "default" if one["hostnames"] is None else str(one["hostnames"]),
+            "default" if one["plugins"] is None else _shown(one["plugins"]),
+            _shown(one["networks"]),
             ", ".join(f"{name}={limit}" for name, limit in one["quotas"].items()) or "default",
         )
         for one in tenants
     ]
-    nothing = "all tenants have the default quotas; smartgw tenants set TENANT --apps 10"
+    nothing = "All tenants have the default quotas. See: smartgw tenants quotas TENANT"
     return listing(
         ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"), rows, nothing
     )
 
 
 def _quota_table(quotas: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = [
-        (one["name"], f"{one['usage']:,}", f"{one['limit']:,}", one["counts"]) for one in quotas
-    ]
-    return listing(("QUOTA", "USAGE", "LIMIT", "COUNTS"), rows, "no quotas")
+    rows = [(one["name"], f"{one['usage']:,}", f"{one['limit']:,}", _status(one)) for one in quotas]
+    return listing(("QUOTA", "USAGE", "LIMIT", "STATUS"), rows, "no quotas")
+
+
+def _status(quota: Mapping[str, Any]) -> str:
+    if quota["usage"] > quota["limit"]:
+        return "over limit"
+    return "at limit" if quota["usage"] == quota["limit"] else "ok"
 
 
 def _shown(bound: int | list[str] | None) -> str:
@@ -91,6 +135,10 @@ def _shown(bound: int | list[str] | None) -> str:
 
 def _number(text: str) -> int | None:
     return None if text == "any" else between(0, 1_000_000)(text)
+
+
+def _hostnames(text: str) -> int | None:
+    return None if text == "default" else between(0, 1_000_000)(text)
 
 
 def _apps(text: str) -> int | None:
@@ -107,7 +155,9 @@ def _quota(text: str) -> tuple[str, int | None]:
 
 
 def _names(text: str) -> list[str] | None:
-    return {"any": None, "none": []}.get(text, text.replace(",", " ").split())
+    if text == "any":
+        raise argparse.ArgumentTypeError('must be a list of plugins, "none" or "default"')
+    return {"default": None, "none": []}.get(text, text.replace(",", " ").split())
 
 
 def _networks(text: str) -> list[str]:
@@ -117,18 +167,22 @@ def _networks(text: str) -> list[str]:
 _TENANT = argument("tenant", metavar="TENANT", help="the tenant's id")
 _KEPT: Final = {"default": argparse.SUPPRESS}
 ACTIONS = {
-    "list": action("the tenants that have bounds"),
-    "quotas": action("the quotas of a tenant and their usage", _TENANT),
+    "list": action("list the tenants that have custom limits or were suspended"),
+    "quotas": action("show a tenant's quotas and usage", _TENANT),
     "set": action(
-        "change the bounds that are named",
+        "change a tenant's limits; omitted options keep their values",
         _TENANT,
-        argument("--apps", metavar="N", type=_apps, help="how many apps, or default", **_KEPT),
-        argument("--routes", metavar="N", type=_number, help="routes of each app, or any", **_KEPT),
+        argument(
+            "--apps", metavar="N", type=_apps, help="maximum number of apps, or default", **_KEPT
+        ),
+        argument(
+            "--routes", metavar="N", type=_number, help="maximum routes per app, or any", **_KEPT
+        ),
         argument(
             "--hostnames",
             metavar="N",
-            type=_number,
-            help="those of each app without a proof, or any",
+            type=_hostnames,
+            help="maximum unverified hostnames per app, or default (only the operator adds them)",
             **_KEPT,
         ),
         argument(
@@ -136,14 +190,20 @@ ACTIONS = {
             metavar="NAME=N",
             type=_quota,
             action="append",
-            help="the limit of a quota, or NAME=default; repeatable",
+            help="set a quota that `tenants quotas` lists, or NAME=default; repeatable",
         ),
-        argument("--plugins", metavar="A,B", type=_names, help="which, or any, or none", **_KEPT),
+        argument(
+            "--plugins",
+            metavar="A,B",
+            type=_names,
+            help="allowed plugins, none, or default (all, but only the operator adds python)",
+            **_KEPT,
+        ),
         argument(
             "--networks",
             metavar="CIDR,CIDR",
             type=_networks,
-            help="networks that its URLs may reach besides public addresses, or none",
+            help="non-public networks that the tenant's upstream URLs may reach, or none",
             **_KEPT,
         ),
     ),

@@ -6,6 +6,7 @@ The result is JSON, because another process may ask for it.
 
 import math
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.calls.call import MeteredCall
@@ -17,10 +18,12 @@ from smartgw.proxy.sticky import reason_of
 from smartgw.routing import cors
 from smartgw.routing.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
 from smartgw.routing.policy import write_sticky
-from smartgw.routing.snapshot import VirtualHost
+from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
 from smartgw_hosts.http.heads import Bounds, MessageRefused, parse_request
+from smartgw_hosts.protocol.addresses import AddressRefused
+from smartgw_hosts.protocol.challenge import Proof
 
 if TYPE_CHECKING:
     from smartgw.proxy.proxy import Proxy
@@ -390,12 +393,31 @@ class Explanation:
                 "outstanding": link.outstanding,
                 "suspect": link.suspect,
                 "failing": link.is_out() or fails(link, vhost.app_id),
-                "fault": link.fault or (_FULL if link.tunnelled and link.is_out() else ""),
+                "fault": self._address_refusal(host)
+                or link.fault
+                or (_FULL if link.tunnelled and link.is_out() else ""),
             }
             for host, link in links
         ]
         attempt = self._at(Place.LOCAL, self._proxy.cluster, {"hosts": hosts})
         return {**attempt, "hosts_total": len(vhost.hosts)}
+
+    def _address_refusal(self, host: HostEntry) -> str:
+        """Return why the IP address in an upstream URL is not allowed, or an empty string.
+
+        A pool only knows the errors of its own worker, which may not have tried the URL yet.
+        """
+        if host.url is None:
+            return ""
+        try:
+            ip = str(ip_address(host.url.host))
+        except ValueError:
+            return ""
+        try:
+            self._proxy.router.pools.dialler.allowed(host.url, [ip], host.networks)
+        except AddressRefused as refused:
+            return f"{Proof.ADDRESS_REFUSED.value}: {refused.reason}"
+        return ""
 
     def _at(self, place: Place, cluster: str, local: dict[str, Any]) -> dict[str, Any]:
         if place is Place.LOCAL:

@@ -58,7 +58,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     vhost, call, more = exchange.vhost, exchange.call, None
     if vhost is not None and vhost.policy.terms is not None and vhost.policy.terms.llm is not None:
         as_html = False
-        more = errors.members_of_models(reason, answer, "" if call is None else call.pointer)
+        pointer = "" if call is None else call.pointer
+        more = errors.members_of_models(reason, answer, pointer, detail)
     request_id = exchange.request_id.decode()
     media_type, body = errors.body(reason, request_id, detail, as_html, wait, more)
     lines = [

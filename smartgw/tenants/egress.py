@@ -36,13 +36,15 @@ def tenant_refusal(
     """
     if permitted(ip, port, granted, gateways) is None:
         return None if https else permitted(ip, port, host_networks, gateways)
-    fault = outside(ip, port, (), gateways, external_networks) if https else f"{ip} has no TLS"
+    fault: str | None = f"plain HTTP to {ip} is not allowed"
+    if https:
+        fault = outside(ip, port, (), gateways, external_networks)
     # Hosts can have public addresses too. A default route does not say where the hosts are.
     if fault is None and any(ip_address(ip) in one for one in host_networks if one.prefixlen):
         fault = f"{ip} is inside host_networks"
     if fault is None:
         return None
-    return f"{fault}; the operator can allow a network with: smartgw tenants set --networks"
+    return f"{fault}; the operator can allow it with: smartgw tenants set TENANT --networks CIDR"
 
 
 def tenant_via(cluster: str, base_domains: Sequence[str]) -> bytes:

@@ -14,7 +14,7 @@ def allow(
     """
     if not rights.sees(tenant):
         if tenant is None:
-            message = "this is the platform's, and your token is for some tenants only"
+            message = "this operation requires a platform token, but your token is tenant-scoped"
             raise ApiError(403, "not_allowed", message)
         raise missing or unknown("tenant", tenant)
     need(rights, right)

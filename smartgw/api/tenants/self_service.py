@@ -90,7 +90,10 @@ def _check_deletions(after: Desired, change: StateChange) -> None:
 def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
     """Plain http leads into `host_networks`, past the guards of all other apps."""
     if new := _plain_urls(after, app_id) - _plain_urls(before, app_id):
-        message = f"only the platform can add {min(new)}; use https, or an app of yours as upstream"
+        message = (
+            f"only the operator can add the plain HTTP URL {min(new)}, even in an allowed network; "
+            "use an https URL, or one of your apps as the upstream"
+        )
         raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
 
 

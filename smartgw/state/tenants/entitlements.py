@@ -90,7 +90,7 @@ class Entitlements:
             users = sorted(map(subject_of, map(rules_key, desired.using({record.key}))))
         else:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
-            users = [f"{count} apps, which it bounds"] if count else []
+            users = [f"its apps ({count:,}); delete or move them first"] if count else []
         if users:
             more = f" and {len(users) - _SHOWN} more" if len(users) > _SHOWN else ""
             message = f"{subject_of(record.key)} is needed by {', '.join(users[:_SHOWN])}{more}"

@@ -70,7 +70,7 @@ class UrlPool(HostPool):
 
     def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
         self.avoid()
-        _log(logging.WARNING, self.host_id, f"{self.host_id} cannot be asked: {why}")
+        _log(logging.WARNING, self.host_id, f"cannot connect to {self.host_id}: {why}")
 
     def count_failure(self, verdict: Verdict) -> None:
         super().count_failure(verdict)

@@ -112,6 +112,7 @@ def test_errors_are_those_of_openai(
     error = json.loads(answer.body)["error"]
     assert (answer.status, error["code"], error["param"]) == (status, code, param)
     assert error["message"]
+    assert error.get("detail", "") in error["message"]
     assert error["type"]
     assert sum(len(host.upstream.requests) for host in hosts.values()) == before
 

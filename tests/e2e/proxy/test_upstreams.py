@@ -309,7 +309,11 @@ def test_addresses_of_others_are_never_dialled(two: Ruled) -> None:
     """15.9, 2.5: plain HTTP outside host_networks, what is no public address, a gateway's own."""
     own = two.gateways["c2"].port
     for url in ("http://192.0.2.1", "https://10.0.0.5", f"http://127.0.0.1:{own}"):
-        answer = two.gateways["c2"].ask(two.sent_to({"urls": [url]}))
+        hostname = two.sent_to({"urls": [url]})
+        # Explained before any request, as by a worker that has not tried the URL.
+        host = explained(two.gateways["c2"], hostname)["attempts"][0]["hosts"][0]
+        assert host["fault"].startswith("address_refused: "), url
+        answer = two.gateways["c2"].ask(hostname)
         assert (answer.status, b"upstream_unproven" in answer.body) == (502, True), url
 
 

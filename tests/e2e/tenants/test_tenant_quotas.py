@@ -165,3 +165,16 @@ def test_deleting_an_app_leaves_no_uncounted_domains(platform: Platform) -> None
     assert usage_of(platform, "domains")["domains"] == 1
     platform.done("DELETE", "apps/claims", token=bearer)
     assert platform.done("GET", "domains?app_id=claims")["domains"] == []
+
+
+def test_commands_explain_an_app_of_another_tenant(
+    platform: Platform, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def smartgw(line: str, bearer: str) -> str:
+        main([*line.split(), "--endpoint", platform.url, "--token", bearer])
+        return "".join(capsys.readouterr())
+
+    platform.done("PUT", "apps/owned", {"tenant": "owner"})
+    assert "taken by another tenant" in smartgw("apps set owned", token(tenants=["late"]))
+    assert "Warning" in smartgw("keys create --app owned", token())
+    assert "Warning" not in smartgw("keys create --app owned --tenant owner", token())

@@ -1,5 +1,7 @@
 """Suspending a whole tenant at a gateway with two workers (contract 16.16)."""
 
+import pytest
+
 from smartgw.cli import main
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
@@ -7,7 +9,9 @@ from tests.support.local_plane import responding
 from tests.support.tenant_gateways import platform_of
 
 
-def test_a_suspended_tenant_is_not_served_and_cannot_write() -> None:
+def test_a_suspended_tenant_is_not_served_and_cannot_write(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with platform_of(processes={"workers": 2}) as platform:
 
         def smartgw(line: str, bearer: str = "") -> int:
@@ -32,6 +36,17 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write() -> None:
         assert smartgw("tenants suspend acme") == 0
         expect(shop=503, off=503, other=200)
         assert b"app_suspended" in platform.gateway.ask("shop.example.com").body
+        capsys.readouterr()
+        assert smartgw("apps") == 0
+        rows = [line.split()[:4] for line in capsys.readouterr().out.splitlines()]
+        assert ["shop", "acme", "tenant", "suspended"] in rows
+        assert ["other", "beta", "active"] in [row[:3] for row in rows]
+        assert smartgw("apps resume shop") == 0
+        assert 'Tenant "acme" is suspended' in capsys.readouterr().out
+
+        assert smartgw("tenants suspend acmee") == 1
+        assert platform.call("GET", "tenants/acmee").status == 404
+        assert smartgw("tenants suspend beta") == smartgw("tenants resume beta") == 0
 
         for bearer in (own, both):
             for method, path, body in (
