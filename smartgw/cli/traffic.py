@@ -25,7 +25,10 @@ def traffic_of(gateways: Sequence[ApiEndpoint], app_id: str) -> list[dict[str, A
 def wrong_requests(gateway: ApiEndpoint, **of: str) -> list[dict[str, Any]]:
     """Return the last requests of an `app` or a `host` that went wrong, the newest first."""
     query = urlencode({**of, "limit": MAX_REQUESTS})
-    found: list[dict[str, Any]] = done(ask(gateway, "GET", f"/api/v3/requests?{query}"))["requests"]
+    answer = ask(gateway, "GET", f"/api/v3/requests?{query}")
+    if answer.status == 403:
+        return []  # A tenant can read its app's traffic, but not the gateway's request list.
+    found: list[dict[str, Any]] = done(answer)["requests"]
     return found
 
 
