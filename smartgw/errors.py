@@ -305,8 +305,8 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         "A plugin of this site has failed.",
     ),
     Reason.PLUGIN_HEAD_TOO_LARGE: ErrorAnswer(
-        500,
-        "Internal Server Error",
+        503,
+        "Service Unavailable",
         _I,
         "proxy_configuration_error",
         "A plugin of this site made the headers too large.",

@@ -90,6 +90,7 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
         request_id=b"1",
         told=lambda _: [],
         upgrade=None,
+        routed=None,
     )
     async with listening(read) as port, asyncio.timeout(PATIENCE):
         await loop.create_connection(lambda: connection, "127.0.0.1", port)

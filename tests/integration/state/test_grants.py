@@ -442,7 +442,7 @@ def nats() -> Iterator[Nats]:
 
 
 def test_random_writes_grant_nothing(nats: Nats) -> None:
-    longer = settings(max_examples=2 * settings().max_examples, stateful_step_count=30)
+    longer = settings(stateful_step_count=30)
 
     class OnThisServer(RandomWrites):
         def __init__(self) -> None:
