@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from acme import challenges, client, errors, messages
 from cryptography import x509
@@ -114,6 +115,7 @@ class Account:
     Args:
         directory: URL of the authority's directory.
         ca_file: root certificate for its HTTPS, None for the system's authorities.
+        contact: email address that a new account is created with. See also `update_contact`.
     """
 
     def __init__(
@@ -122,9 +124,11 @@ class Account:
         key: bytes,
         ca_file: Path | None = None,
         external: ExternalAccount | None = None,
+        contact: str | None = None,
     ) -> None:
+        self.contact = contact
         self.facts: AuthorityFacts | None = None
-        self._connect = partial(_Connection, directory, key, ca_file, external)
+        self._connect = partial(_Connection, directory, key, ca_file, external, contact)
         self._idle = [self._connect()]
         self._registering = threading.Lock()
 
@@ -136,6 +140,23 @@ class Account:
                 with self._connection() as connection:
                     self.facts = connection.register()
             return self.facts
+
+    def update_contact(self) -> bool:
+        """Replace the contact address of an existing account if it differs (RFC 8555 7.3.2).
+
+        This is separate from ordering, so that a rejected address never blocks a renewal.
+
+        Returns:
+            Whether an update was sent. Without a `contact`, the account is left unchanged.
+
+        Raises:
+            OrderFailed: the CA is unavailable or rejected the address.
+        """
+        if self.contact is None:
+            return False
+        self.ask()
+        with self._connection() as connection:
+            return connection.update_contact()
 
     def order(
         self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
@@ -184,8 +205,14 @@ class _Connection:
     """An ACME client for one thread at a time. See `Account` for arguments and methods."""
 
     def __init__(
-        self, directory: str, key: bytes, ca_file: Path | None, external: ExternalAccount | None
+        self,
+        directory: str,
+        key: bytes,
+        ca_file: Path | None,
+        external: ExternalAccount | None,
+        contact: str | None,
     ) -> None:
+        self._contact = None if contact is None else f"mailto:{quote(contact, safe='@+')}"
         self._external = external
         self.facts: AuthorityFacts | None = None
         self._directory = directory
@@ -210,6 +237,22 @@ class _Connection:
             raise self._failure(Step.ACCOUNT, error) from None
         assert self.facts is not None
         return self.facts
+
+    def update_contact(self) -> bool:
+        try:
+            authority = self._open()
+            assert self.facts is not None
+            known = messages.RegistrationResource(
+                body=messages.Registration(), uri=self.facts.account
+            )
+            if authority.query_registration(known).body.contact == (self._contact,):
+                return False
+            authority.update_registration(known, messages.Registration(contact=(self._contact,)))
+        except _FAULTS as error:
+            # `acme` forgets the account during a lookup, so this connection must register again.
+            self._client = None
+            raise self._failure(Step.ACCOUNT, error) from None
+        return True
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
         try:
@@ -277,6 +320,8 @@ class _Connection:
             wanted = messages.NewRegistration.from_data(
                 terms_of_service_agreed=True, external_account_binding=binding
             )
+            if self._contact is not None:
+                wanted = wanted.update(contact=(self._contact,))
             try:
                 found = authority.new_account(wanted)
             except errors.ConflictError as known:

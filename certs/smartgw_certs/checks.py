@@ -49,7 +49,7 @@ REMEDIES = {
     CertificateFault.EXPIRED: "have it renewed",
     CertificateFault.NOT_YET_VALID: "look at the clock of this machine, or wait",
     CertificateFault.NAMES_MISSING: "have one made that has the hostnames as subjectAltName",
-    CertificateFault.BROKEN_CHAIN: "put the certificate of whoever signed it into the same file",
+    CertificateFault.BROKEN_CHAIN: "use the intermediate certificates from your CA, and no others",
     CertificateFault.NOT_FOR_SERVERS: "have one made for servers (extendedKeyUsage serverAuth)",
     CertificateFault.WEAK_KEY: "have one made with a key on P-256",
 }
@@ -71,6 +71,7 @@ def read(
     *,
     by_operator: bool = False,
     out_of_date: bool = False,
+    reject_unrelated: bool = False,
 ) -> Certificate:
     """Return the certificate in two PEM texts, which may be equal.
 
@@ -78,12 +79,17 @@ def read(
         now: Unix seconds.
         names: hostnames that it must cover.
         out_of_date: also accept a certificate that is not valid now, if there is no better one.
+        reject_unrelated: reject certificates that are not part of the chain instead of leaving
+            them out. They usually mean that the wrong intermediate was pasted.
 
     Raises:
         CertificateRefused: the certificate is invalid.
     """
     try:
-        return _read(chain, key, now, names, by_operator=by_operator, out_of_date=out_of_date)
+        found = _read(chain, key, now, names, by_operator=by_operator, out_of_date=out_of_date)
+        if reject_unrelated:
+            _check_related(x509.load_pem_x509_certificate(found.chain), chain)
+        return found
     except _UNREADABLE:
         _refuse(CertificateFault.UNREADABLE, "there is no certificate in PEM that can be read")
 
@@ -198,8 +204,40 @@ def _in_order(leaf: x509.Certificate, found: Sequence[x509.Certificate]) -> list
         others.remove(signer)
         chain.append(signer)
     if len(chain) == 1 and others and leaf.issuer != leaf.subject:
-        _refuse(CertificateFault.BROKEN_CHAIN, "none of the other certificates has signed it")
+        _refuse(
+            CertificateFault.BROKEN_CHAIN,
+            f"the certificate was issued by {_quoted(leaf.issuer)}, but none of the other "
+            f"certificates signed it (found {_quoted(others[0].subject)})",
+        )
     return [leaf, *(one for one in chain[1:] if one.issuer != one.subject)]
+
+
+def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
+    """Reject a certificate that no path from the leaf leads to. Cross-signed CAs are related."""
+    found = x509.load_pem_x509_certificates(pem)
+    if len(found) > _MAX_CHAIN:
+        _refuse(
+            CertificateFault.BROKEN_CHAIN,
+            f"the chain has {len(found)} certificates, but at most {_MAX_CHAIN} are allowed",
+        )
+    others = [other for other in found if other != leaf]
+    pending = [leaf]
+    while pending:
+        signed = pending.pop()
+        signers = [other for other in others if _has_signed(other, signed)]
+        others = [other for other in others if other not in signers]
+        pending += signers
+    if others:
+        _refuse(
+            CertificateFault.BROKEN_CHAIN,
+            f"certificate {found.index(others[0]) + 1} in the file, {_quoted(others[0].subject)}, "
+            "is unrelated: it signed neither the server certificate nor any of its issuers",
+        )
+
+
+def _quoted(name: x509.Name) -> str:
+    """Return a distinguished name that is safe to put in a message."""
+    return ascii(name.rfc4514_string()[:100])
 
 
 def _has_signed(signer: x509.Certificate, signed: x509.Certificate) -> bool:

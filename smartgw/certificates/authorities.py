@@ -27,6 +27,7 @@ _UNSIGNED: Final = SPECIAL_USE | {"test", "example"}
 
 
 _AGAIN: Final = 20.0
+_CONTACT_RETRY: Final = 3_600.0
 _SOON: Final = 0.05
 
 _log = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class Authorities:
     async def account(self, authority: str) -> Account:
         """Return the account with an authority. Raises StateUnavailable, Locked."""
         account = self._accounts.get(authority)
-        if account is None:
+        if account is None or account.contact != self._settings().certs.contact:
             key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
             url = KNOWN.get(authority, authority)
             certs = self._settings().certs
@@ -66,22 +67,37 @@ class Authorities:
                 (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
                 None,
             )
-            account = Account(url, key[0], certs.authority_ca, external)
-            account = self._accounts.setdefault(authority, account)
+            # Another task may have created the account while this one waited for the key.
+            account = self._accounts.get(authority)
+            if account is None or account.contact != certs.contact:
+                account = Account(url, key[0], certs.authority_ca, external, certs.contact)
+                self._accounts[authority] = account
         return account
 
     async def register(self) -> None:
         """Create the accounts with all authorities, because CAA records may have to name them
-        before an order.
+        before an order, and bring their contact addresses up to date.
         """
-        for authority in self._settings().certs.authorities:
-            while authority != LOCAL:
-                try:
-                    await in_thread((await self.account(authority)).ask)
-                    break
-                except (OrderFailed, StateUnavailable, Locked) as error:
-                    _log.info("certificates: no account with %s yet: %s", authority, error)
-                    await asyncio.sleep(_AGAIN)
+        authorities = self._settings().certs.authorities
+        await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
+
+    async def _register(self, authority: str) -> None:
+        while True:
+            try:
+                account = await self.account(authority)
+                await in_thread(account.ask)
+                break
+            except (OrderFailed, StateUnavailable, Locked) as error:
+                _log.info("certificates: no account with %s yet: %s", authority, error)
+                await asyncio.sleep(_AGAIN)
+        while account.contact is not None:
+            try:
+                if await in_thread(account.update_contact):
+                    _log.info("certificates: sent certs.contact to %s", authority)
+                return
+            except OrderFailed as error:
+                _log.warning("certificates: cannot set certs.contact at %s: %s", authority, error)
+                await asyncio.sleep(_CONTACT_RETRY)
 
     async def own(self, name: str) -> LocalAuthority:
         """Return the private authority that may sign for a hostname.

@@ -144,6 +144,7 @@ class CertificateOrders:
         self._pauses: dict[str, _Pause] = {}
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
+        self._registered_contact: str | None = None
 
     def start(self) -> None:
         """Start to order certificates."""
@@ -159,7 +160,7 @@ class CertificateOrders:
         await end(*self._attempts.values(), self._task, self._registering)
 
     def configure(self) -> None:
-        """Apply the gateway's hostnames from changed settings."""
+        """Apply the gateway's hostnames and contact address from changed settings."""
         settings = self._settings()
         own = {site.names[0]: site for site in own_sites(settings.base_domains, settings.hostnames)}
         removed = self._own.keys() - own.keys()
@@ -167,6 +168,7 @@ class CertificateOrders:
         # A removed name that kept its renewal time would have its certificate deleted at that time.
         for name in (*own, *removed):
             self._plan(name)
+        self._wake.set()
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
@@ -285,7 +287,11 @@ class CertificateOrders:
             self._caught_up = self._caught_up or (self._bucket.loaded and not self._backlog)
             followed = self._caught_up and self._bucket.loaded and not self._bucket.fault
             if followed and now >= self._pauses.get(_PLATFORM, _NO_PAUSE).until:
-                if self._registering is None:
+                contact = self._settings().certs.contact
+                if self._registering is None or contact != self._registered_contact:
+                    if self._registering is not None:
+                        self._registering.cancel()
+                    self._registered_contact = contact
                     registering = self.authorities.register()
                     self._registering = asyncio.create_task(registering, name="acme accounts")
                 self._begin(now)
@@ -473,7 +479,7 @@ class CertificateOrders:
         record_key, site = certificate_key(name), self._site(name)
         known = self._known(name)
         names = (name,) if site is None else site.names
-        found = read(chain, key, self._wall(), names)
+        found = read(chain, key, self._wall(), names, reject_unrelated=True)
         record = CertificateRecord(
             names,
             found.chain.decode(),

@@ -28,6 +28,7 @@ from smartgw.cli.layout import report
 from smartgw.cli.parser import app_address, argument, between, checked
 from smartgw.cli.proxy_files import APP, HOST, SiteFiles, every_address, plan_site
 from smartgw.config.load import split_host_port
+from smartgw.config.values import is_email
 from smartgw.demo.children import Child, Died, ProcessGuard, end, wait_for
 from smartgw.routing.names import canonical_hostname
 from smartgw.scratch import ScratchFolder, write_private
@@ -61,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             ca = None if args.authority_ca is None else args.authority_ca.absolute()
             ports = args.http_port, args.https_port
-            files = plan_site(folder, str(args.to), ports, args.authority, ca)
+            files = plan_site(folder, str(args.to), ports, args.authority, ca, contact=args.email)
             files.write()
             for name, command in files.commands().items():
                 log = folder / f"{name}.log"
@@ -218,6 +219,12 @@ def _watch(site: _Site, children: Sequence[Child], signals: Signals, *, as_json:
         time.sleep(_LOOK_SECONDS)
 
 
+def _email(text: str) -> str:
+    if not is_email(text):
+        raise ValueError(f"{text!r} is not an email address such as ops@example.com")
+    return text
+
+
 ARGUMENTS = (
     argument(
         "--from",
@@ -246,6 +253,12 @@ ARGUMENTS = (
     ),
     argument(
         "--authority-ca", metavar="FILE", type=Path, help="PEM file with the root of its own HTTPS"
+    ),
+    argument(
+        "--email",
+        metavar="ADDRESS",
+        type=checked(_email),
+        help="contact address for the ACME account; some CAs require one",
     ),
     argument("--json", action="store_true", help="print the URLs as JSON"),
 )

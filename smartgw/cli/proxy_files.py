@@ -29,6 +29,7 @@ from smartgw_hosts.protocol.enrolment import enrolment_entry
 APP: Final = "site"
 HOST: Final = "site-1"
 _HOST_PORT: Final = 9_000
+_CONTACT_LINE: Final = re.compile(r"^contact = .*\n", re.MULTILINE)
 _PORTS: Final = "ports.json"
 _UNIT: Final = """\
 # Written by `smartgw proxy`. To have systemd run the site:
@@ -62,6 +63,7 @@ class SiteFiles:
         to: URL of the app.
         authority: as in `certs.authorities`.
         authority_ca: as the setting with this name.
+        contact: as in `certs.contact`.
     """
 
     folder: Path
@@ -73,6 +75,7 @@ class SiteFiles:
     internal_port: int
     nats_port: int
     host_port: int
+    contact: str | None = None
 
     @property
     def internal(self) -> str:
@@ -107,8 +110,14 @@ class SiteFiles:
             )
         for name, text in texts.items():
             path = self.folder / name
-            if path.exists() and path.read_text(encoding="utf-8") != text:
+            if not path.exists():
+                continue
+            saved = path.read_text(encoding="utf-8")
+            # A new contact address is the only change that may replace a saved setting.
+            if _CONTACT_LINE.sub("", saved) != _CONTACT_LINE.sub("", text):
                 raise FileExistsError(f"{path} has other settings")
+            if self.contact is None:
+                texts[name] = saved
         for seed in ("host.seed", "cluster.seed"):
             if not (self.folder / seed).exists():
                 fresh_key(self.folder / seed)
@@ -136,6 +145,8 @@ class SiteFiles:
         certs: dict[str, object] = {"authorities": [self.authority]}
         if self.authority_ca is not None:
             certs["authority_ca"] = str(self.authority_ca)
+        if self.contact is not None:
+            certs["contact"] = self.contact
         sections: dict[str, dict[str, object]] = {
             "listen": {
                 "http": every_address(self.http_port),
@@ -172,6 +183,8 @@ def plan_site(
     ports: tuple[int, int],
     authority: str,
     authority_ca: Path | None,
+    *,
+    contact: str | None = None,
 ) -> SiteFiles:
     """Return the files of a site. `ports` are those for HTTP and HTTPS.
 
@@ -181,7 +194,8 @@ def plan_site(
         others = json.loads((folder / _PORTS).read_bytes())
     except FileNotFoundError:
         others = map(Ports().choose, (INTERNAL_PORT, NATS_PORT, _HOST_PORT))
-    return SiteFiles(folder, to, *ports, authority, authority_ca, *others)
+    internal, nats, host = others
+    return SiteFiles(folder, to, *ports, authority, authority_ca, internal, nats, host, contact)
 
 
 def every_address(port: int) -> list[str]:

@@ -5,7 +5,7 @@ from typing import Annotated
 from pydantic import Field
 
 from smartgw.config.dns import AddressPort
-from smartgw.config.values import Count, FilePath, Section, Text
+from smartgw.config.values import Count, Email, FilePath, Section, Text
 
 
 class CertificateFiles(Section):
@@ -77,6 +77,13 @@ class CertsConfig(Section):
         examples=["/etc/smartgw/company-root.pem"],
         description="PEM file with the root certificate for connections to such an ACME directory."
         " By default the system's authorities.",
+    )
+    contact: Email | None = Field(
+        default=None,
+        examples=["ops@example.com"],
+        description="Email address for the ACME account, which some CAs require. Use the same "
+        "address on all gateways. An existing account is updated at startup and on reload. If "
+        "unset, an existing account keeps its address.",
     )
     external_accounts: tuple[ExternalAccounts, ...] = Field(
         default=(),

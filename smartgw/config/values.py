@@ -182,6 +182,18 @@ def _text(value: str) -> str:
     return value
 
 
+def _email(value: str) -> str:
+    if not is_email(value):
+        refuse(f"{shown(value)} is not an email address", 'write one address: "ops@example.com"')
+    return value
+
+
+def is_email(value: str) -> bool:
+    """Return whether a value is a single ASCII email address, without `mailto:` or a name."""
+    pattern = r"[A-Za-z0-9.!#$%&'*+/=^_`{|}~-]{1,64}@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)+"
+    return len(value) <= 254 and re.fullmatch(pattern, value) is not None
+
+
 def is_keys_url(value: str) -> bool:
     """Return whether keys may be read from a URL."""
     try:
@@ -252,6 +264,7 @@ Access = Annotated[str, AfterValidator(_access)]
 AuditSink = Annotated[str, AfterValidator(_audit_sink)]
 SocketPath = Annotated[str, AfterValidator(_socket_path)]
 Text = Annotated[str, AfterValidator(_text)]
+Email = Annotated[str, AfterValidator(_email)]
 KeysUrl = Annotated[str, AfterValidator(_keys_url)]
 ValidatorUrl = Annotated[str, AfterValidator(_validator_url)]
 CollectorUrl = Annotated[str, AfterValidator(_collector_url)]

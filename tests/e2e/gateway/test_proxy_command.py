@@ -185,3 +185,17 @@ def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> Non
         said = f"nothing listens at {machine.app.address}: start your app\n"
         wait_until(lambda: process.errors == said, what=lambda: process.errors)
         _end(process)
+
+
+def test_a_saved_site_takes_a_new_contact_address(tmp_path: Path) -> None:
+    """9.5: `--email` replaces the saved address, and a start without it keeps the address."""
+    site = ("http://127.0.0.1:3000", (80, 443), "letsencrypt", None)
+    for given, saved in (
+        (None, None),
+        ("a@example.com", "a@example.com"),
+        ("b@example.com", "b@example.com"),
+        (None, "b@example.com"),
+    ):
+        plan_site(tmp_path, *site, contact=given).write()
+        settings = tomllib.loads((tmp_path / "smartgw.toml").read_text())
+        assert settings["certs"].get("contact") == saved

@@ -33,7 +33,7 @@ from smartgw.state.durable import Conflict
 from smartgw.state.records import register
 from smartgw.state.vault import Vault, make_vault, sealed_by
 from smartgw_certs import account, lease, schedule
-from smartgw_certs.checks import read
+from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
 from smartgw_certs.local import SITE_TERM, new_authority
 from smartgw_certs.pending import PendingOrder
@@ -234,6 +234,45 @@ def issue(name: str, *, age: float) -> tuple[bytes, bytes]:
 
 def life_fraction(record: CertificateRecord, moment: float) -> float:
     return (moment - record.not_before) / (record.not_after - record.not_before)
+
+
+async def test_a_reload_updates_the_contact_address(
+    fleet: Fleet, pebble: Pebble, caplog: pytest.LogCaptureFixture
+) -> None:
+    """9.5: the existing account gets the address, without waiting for the next order."""
+    caplog.set_level("INFO", authorities.__name__)
+    gateway = await fleet.start(pebble)
+    await gateway.certificate()
+    accounts = gateway.orders.authorities.urls()
+    certs = gateway.settings.certs.model_copy(update={"contact": "ops@example.com"})
+    gateway.settings = gateway.settings.model_copy(update={"certs": certs})
+    gateway.orders.configure()
+    await until(lambda: "sent certs.contact" in caplog.text)
+    assert gateway.orders.authorities.urls() == accounts
+    updated = await gateway.orders.authorities.account(pebble.directory)
+    assert not await asyncio.to_thread(updated.update_contact)
+
+
+async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet) -> None:
+    """9.7: even if the real issuer is there, too. Duplicates and any order are accepted."""
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[name])
+    ordered = await gateway.certificate(name)
+    issuer = new_authority("Issuer", name, time.time())
+    leaf, key = issuer.sign([name], time.time())
+    stray = new_authority("Stray", name, time.time()).root
+    same_name = new_authority("Issuer", name, time.time()).root
+    for chain, message in (
+        (leaf + stray, "issued by '.*Issuer.*found '.*Stray"),
+        (leaf + issuer.root + stray, "certificate 3 in the file, '.*Stray.*is unrelated"),
+        (same_name + leaf + issuer.root, "certificate 1 in the file, '.*Issuer.*is unrelated"),
+        (leaf + issuer.root * 9 + stray, "11 certificates"),
+    ):
+        with pytest.raises(CertificateRefused, match=message):
+            await gateway.orders.bring(name, chain, key)
+    assert gateway.record(name).id == ordered.id
+    await gateway.orders.bring(name, issuer.root + leaf + issuer.root, key)
+    await gateway.certificate(name, after=ordered)
 
 
 # ---- renewal by time ----

@@ -164,3 +164,23 @@ def test_an_abandoned_order_stops_no_later_one(pebble: Pebble) -> None:
         account.order(wanted, fail)
     chain, key = account.order(wanted, lambda _: None)
     assert read(chain, key, time.time()).names == {"again.example.com"}
+
+
+def test_the_contact_address_is_set_and_updated(pebble: Pebble) -> None:
+    """9.5: the account stays the same, and a rejected address does not block orders."""
+    key = new_account_key()
+
+    def account(contact: str | None) -> Account:
+        return Account(pebble.directory, key, pebble.ca_file, contact=contact)
+
+    url = account("first@example.com").ask().account
+    assert not account("first@example.com").update_contact()
+    changed = account("second+acme@example.com")
+    assert changed.update_contact()
+    assert changed.ask().account == url
+    assert not account(None).update_contact()
+    rejected = account("not an address")
+    with pytest.raises(OrderFailed, match="invalidContact"):
+        rejected.update_contact()
+    assert rejected.order(OrderWanted(["shop.example.com"], [Way.HTTP]), lambda _: None)
+    assert not account("second+acme@example.com").update_contact()
