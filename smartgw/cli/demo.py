@@ -478,7 +478,7 @@ def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
     command = f"{started_as} smartgw" if started_as else "smartgw"
     # Those that somebody types; what else moved is in demo.json, where `smartgw` finds it.
     first = running.clusters[0]
-    typed = first.http, first.internal, first.nats
+    typed = first.http, first.https, first.internal, first.nats
     moved = [pair for pair in first.taken if f"127.0.0.1:{pair.used}" in typed]
     if moved:
         yield "Ports are taken: using " + ", ".join(f"{one.used} for {one.wanted}" for one in moved)
@@ -505,8 +505,9 @@ ARGUMENTS = (
         "--port",
         type=between(0, 65535),
         default=8080,
-        help="port of the first gateway, of the next ones upwards; where one is taken, another "
-        "that is free; 0: any free ports for all parts (default: 8080)",
+        help="HTTP port of the first gateway; further gateways count up from it. HTTPS moves with "
+        "it: 21080 gives 21443. A port in use is replaced by a free one; 0 picks free ports for "
+        "everything (default: 8080)",
     ),
     argument("--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"),
     argument(

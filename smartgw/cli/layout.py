@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,6 +16,10 @@ _BETWEEN = "  "
 _KEPT = 12
 """Columns that the others leave to the last one of a table, if it needs so many."""
 _SHORT = 4
+_INDENT = "    "
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?( UTC)?")
+_GLUE = "\0"
+"""Stands in for a space that is not a line break. `clean` removes it from all input."""
 
 
 def width(file: TextIO | None = None) -> int:
@@ -83,13 +88,19 @@ def folded(line: str, columns: int) -> list[str]:
 
 def beside(head: str, text: str, columns: int | None = None) -> list[str]:
     """Return the lines of a text to the right of its heading."""
-    return textwrap.wrap(
-        clean(text),
-        width() if columns is None else columns,
-        initial_indent=head,
-        subsequent_indent=" " * len(head),
-        break_on_hyphens=False,
-    ) or [head.rstrip()]
+    columns = width() if columns is None else columns
+    first, *rest = _wrap(clean(text), max(1, columns - len(head)))
+    return [(head + first).rstrip(), *(" " * len(head) + line for line in rest)]
+
+
+def _wrap(text: str, columns: int) -> list[str]:
+    """Wrap a text into at least one line, without splitting a word or a timestamp."""
+    lines = textwrap.wrap(_glued(text), columns, break_on_hyphens=False, break_long_words=False)
+    return [line.replace(_GLUE, " ") for line in lines] or [""]
+
+
+def _glued(text: str) -> str:
+    return _TIMESTAMP.sub(lambda match: match[0].replace(" ", _GLUE), text)
 
 
 def packed(head: str, parts: Iterable[str], between: str, columns: int) -> Iterator[str]:
@@ -108,27 +119,54 @@ def packed(head: str, parts: Iterable[str], between: str, columns: int) -> Itera
 def table(rows: Sequence[Sequence[str]], columns: int | None = None) -> Iterator[str]:
     """Yield the lines of a table.
 
-    Long cells are wrapped. The last column has sentences and commands, which are wrapped to
-    `columns`, by default the whole width.
+    Cells are wrapped between words, so a name or date is never split. Columns that do not fit side
+    by side continue on an indented line. The last column has sentences and commands, which are
+    wrapped to `columns`, by default the whole width.
     """
     columns = width() if columns is None else columns
     cells = [[clean(str(cell)) for cell in row] for row in rows]
     kept = min(max(len(row[-1]) for row in cells), _KEPT)
-    widths = _widths([row[:-1] for row in cells], columns - len(_BETWEEN) - kept)
+    leading = list(zip(*(row[:-1] for row in cells), strict=True))
+    groups = _column_groups([_longest_word(column) for column in leading], columns)
+    widths = []
+    for number, group in enumerate(groups):
+        room = columns - (len(_INDENT) if number else 0)
+        if number == len(groups) - 1:
+            room -= len(_BETWEEN) + kept
+        widths.append(_widths(leading[group], room))
     for *others, last in cells:
-        parts = [
-            textwrap.wrap(cell, each, break_on_hyphens=False) or [""]
-            for cell, each in zip(others, widths, strict=True)
-        ]
-        first, *more = [
-            "".join(f"{part:<{each}}{_BETWEEN}" for part, each in zip(line, widths, strict=True))
-            for line in zip_longest(*parts, fillvalue="")
-        ] or [""]
-        fits = len(first) + len(last) <= columns
-        yield (first + last * fits).rstrip()
-        yield from (line.rstrip() for line in more)
-        if not fits:
-            yield from beside("    ", last, columns)
+        for number, group in enumerate(groups):
+            first, *more = _lines(others[group], widths[number], _INDENT if number else "")
+            if number == len(groups) - 1:
+                if len(first) + len(last) <= columns:
+                    first += last
+                elif last:
+                    more += beside(_INDENT, last, columns)
+            yield from (line.rstrip() for line in (first, *more))
+
+
+def _column_groups(minimums: Sequence[int], columns: int) -> list[slice]:
+    """Split table columns with these minimum widths into groups that each fit on a line."""
+    groups = []
+    start = 0
+    used = 0
+    for index, minimum in enumerate(minimums):
+        if index > start and used + minimum > columns:
+            groups.append(slice(start, index))
+            start = index
+            used = len(_INDENT)
+        used += minimum + len(_BETWEEN)
+    return [*groups, slice(start, len(minimums))]
+
+
+def _lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list[str]:
+    """Return the padded lines of adjacent cells."""
+    parts = [_wrap(cell, each) for cell, each in zip(cells, widths, strict=True)]
+    return [
+        indent
+        + "".join(part.ljust(each) + _BETWEEN for part, each in zip(line, widths, strict=True))
+        for line in zip_longest(*parts, fillvalue="")
+    ] or [indent]
 
 
 def listing(
@@ -143,27 +181,31 @@ def listing(
         yield f"... and {len(rows) - most} more (--json shows all)"
 
 
-def _widths(cells: Sequence[Sequence[str]], columns: int) -> list[int]:
-    """Return the width of each column. If the total is too large, the widest one gets less."""
-    widths = [max(1, *map(len, column)) for column in zip(*cells, strict=True)]
-    words = [
-        max((len(word) for cell in column for word in _words(cell)), default=1)
-        for column in zip(*cells, strict=True)
-    ]
-    room = max(columns - len(_BETWEEN) * (len(widths) - 1), len(widths))
+def _widths(cells: Sequence[Sequence[str]], room: int) -> list[int]:
+    """Return the width of each column in `cells`.
+
+    If the total exceeds `room`, the widest columns shrink, but not below their longest word.
+    """
+    widths = [max(1, *map(len, column)) for column in cells]
+    minimums = [_longest_word(column) for column in cells]
+    room -= len(_BETWEEN) * (len(widths) - 1)
     while (over := sum(widths) - room) > 0:
-        # Words are broken only where that alone helps.
-        able = [n for n in range(len(widths)) if widths[n] > words[n]] or range(len(widths))
+        able = [n for n in range(len(widths)) if widths[n] > minimums[n]]
+        if not able:
+            break
         widest = max(able, key=widths.__getitem__)
-        least = words[widest] if widths[widest] > words[widest] else 1
         others = max((widths[n] for n in able if n != widest), default=1)
-        widths[widest] -= max(1, min(over, widths[widest] - max(least, others)))
+        widths[widest] -= max(1, min(over, widths[widest] - max(minimums[widest], others)))
     return widths
+
+
+def _longest_word(column: Sequence[str]) -> int:
+    return max((len(word) or 1 for cell in column for word in _words(cell)), default=1)
 
 
 def _words(cell: str) -> list[str]:
     """Return what should stay in one piece: words, and a short cell such as "13 m" as a whole."""
-    return cell.split() if len(cell) > _SHORT else [cell]
+    return _glued(cell).split() if len(cell) > _SHORT else [cell]
 
 
 def plural(count: int, words: str) -> str:

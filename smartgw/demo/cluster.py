@@ -46,6 +46,7 @@ ORIGINS = ("http://localhost:3000", "http://localhost:5173")
 """Whose pages may read the demo's apps: those of common development servers."""
 _SITE = {"certificate": "pem", "key": "key"}
 CLUSTER_IDS = ("east", "north", "west", "south", "c5", "c6", "c7")
+HTTP_PORT = 8080
 HTTPS_PORT = 8443
 INTERNAL_PORT = 9080
 NATS_PORT = 4222
@@ -350,7 +351,7 @@ def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]
         "internal": INTERNAL_PORT,
         "nats": NATS_PORT,
         "valkey": VALKEY_PORT,
-        "https": HTTPS_PORT,
+        "https": port + HTTPS_PORT - HTTP_PORT,
         "dns": DNS_PORT,
     }
     for index, cluster_id in enumerate(CLUSTER_IDS[:count]):

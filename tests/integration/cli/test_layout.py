@@ -22,8 +22,28 @@ def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
     """12.4: Whatever stands in its cells, a table has 80 columns at most, and all of it."""
     lines = list(table(rows))
     assert max(map(len, lines)) <= WIDTH
-    told = sorted("".join("".join(row) for row in rows).replace(" ", ""))
-    assert sorted("".join(lines).replace(" ", "")) == told
+    words = sorted(word for row in rows for cell in row for word in cell.split())
+    assert sorted(" ".join(lines).split()) == words
+
+
+def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
+    """12.4: Names and dates stay whole and aligned with their headings."""
+    name = "checkout.eu-central.staging.shop.example.com"
+    ends = "2027-03-26 10:44:16 UTC"
+    renews = "2027-02-24T10:44:16Z"
+    rows = [("NAME", "STATE", "ENDS", "NEXT", "REASON"), (name, "valid", ends, renews, "-")]
+    assert list(table(rows)) == [
+        f"{'NAME':<44}  STATE  ENDS",
+        f"    {'NEXT':<20}  REASON",
+        f"{name}  valid  {ends}",
+        f"    {renews}  -",
+    ]
+
+
+def test_a_name_longer_than_a_line_stays_whole() -> None:
+    """12.4: In any column."""
+    name = "a" * 60 + "." + "b" * 40
+    assert " ".join(table([(name, "valid", f"see {name}")])).split() == [name, "valid", "see", name]
 
 
 def test_a_table_for_people() -> None:
