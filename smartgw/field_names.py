@@ -3,7 +3,7 @@
 `transport/headers.py` removes or replaces them. Rules cannot change them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from smartgw_hosts.http.syntax import name_as_read
@@ -53,7 +53,7 @@ class _LineNames(dict[bytes, bytes]):
 LINE_NAMES: Final = _LineNames()
 
 
-def without_names(lines: list[bytes], groups: Sequence[frozenset[bytes]]) -> list[bytes]:
+def without_names(lines: list[bytes], groups: Sequence[Container[bytes]]) -> list[bytes]:
     """Return the lines whose name, as apps read it, is in none of the groups."""
     for names in groups:
         lines = [line for line in lines if LINE_NAMES[line] not in names]

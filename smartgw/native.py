@@ -122,6 +122,7 @@ MODULES = (
     "smartgw.rules.criteria",
     "smartgw.rules.document",
     "smartgw.rules.index",
+    "smartgw.rules.networks",
     "smartgw.rules.paths",
     "smartgw.rules.routed",
     "smartgw.rules.table",

@@ -12,6 +12,7 @@ from smartgw.cli import CommandError
 from smartgw.cli.endpoint import ApiEndpoint, ask_any, done
 from smartgw.cli.layout import plural
 from smartgw.cli.parser import argument
+from smartgw.source_lines import SourceLines
 from smartgw_hosts.protocol.strict_json import parse_object
 
 FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
@@ -23,9 +24,14 @@ _LISTED: Final = 50
 
 def read_file(name: str) -> dict[str, Any]:
     """Return the object in a file: TOML by its ending, else JSON. Raises CommandError."""
+    return read_source(name)[0]
+
+
+def read_source(name: str) -> tuple[dict[str, Any], str]:
+    """Return what `read_file` does, and the text of the file."""
     try:
         text = sys.stdin.read() if name == "-" else Path(name).read_text()
-        return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode())
+        return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode()), text
     except (OSError, ValueError, RecursionError) as error:
         raise CommandError(f"{name}: {getattr(error, 'strerror', None) or error}") from None
 
@@ -36,10 +42,13 @@ class ChangeFiles:
     def __init__(self, names: Sequence[str]) -> None:
         self._document: dict[str, Any] = {}
         self._sources: dict[str, str] = {}
+        self._texts: dict[str, str] = {}
+        self._lines: dict[str, SourceLines] = {}
         faults = []
         for file in dict.fromkeys(file for name in names for file in _files(name)):
             try:
-                self._add(file, read_file(file))
+                content, self._texts[file] = read_source(file)
+                self._add(file, content)
             except CommandError as error:
                 faults.append(str(error))
         if faults:
@@ -86,10 +95,16 @@ class ChangeFiles:
             raise CommandError(f"{file}: {pointer} is in {first} too; write it once")
 
     def _at(self, pointer: str, text: str) -> str:
-        """Return the text of a fault after the name of its file."""
+        """Return the text of a fault after its file name and line."""
         parts = pointer.split("/")
         file = self._sources.get("/".join(parts[:3])) or self._sources.get("/".join(parts[:2]))
-        return f"{file}: {text}" if file else text
+        if not file:
+            return text
+        if file not in self._lines:
+            self._lines[file] = SourceLines(self._texts[file])
+        # The lists under `delete` are concatenated, so their indexes are not those of the file.
+        place = "/delete" if parts[1] == "delete" else pointer
+        return f"{self._lines[file].locate(file, place)}: {text}"
 
 
 def _files(name: str) -> list[str]:

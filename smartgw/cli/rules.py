@@ -3,18 +3,19 @@
 import argparse
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from smartgw.cli import CommandError, known
-from smartgw.cli.change_files import read_file
+from smartgw.cli.change_files import read_source
 from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done
 from smartgw.cli.layout import listing, plural, tell
 from smartgw.cli.parser import argument
 from smartgw.cli.waiting import WAIT, conclude, patient
+from smartgw.source_lines import SourceLines
 
 if TYPE_CHECKING:
     from smartgw.rules.table import RouteTable
@@ -56,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
     if args.log and not args.trial:
         args.usage_error("--log needs --try FILE")
     if args.trial:
-        _try(args, _table(args.app, read_file(args.trial)))
+        _try(args, _trial_table(args.app, args.trial))
         return 0
     gateways, query = patient(args)
     path = f"/api/v3/apps/{quote(args.app, safe='')}/rules"
@@ -67,10 +68,15 @@ def run(args: argparse.Namespace) -> int:
             args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
         )
     if args.file:
-        body = json.dumps(read_file(args.file), default=str).encode()
+        document, text = read_source(args.file)
+        body = json.dumps(document, default=str).encode()
         answer = ask_any(gateways, "PUT", path + query, body, {"Content-Type": "application/json"})[
             1
         ]
+        if faults := answer.detail("faults"):
+            raise _invalid(args.file, text, ((one["pointer"], one["message"]) for one in faults))
+        if pointer := answer.detail("pointer"):
+            raise _invalid(args.file, text, [(pointer, answer.error.removeprefix(f"{pointer}: "))])
         written = known.found(gateways, args.app, answer, (200, 201))
         advice = [f"note: {each['message']}" for each in written["advice"]]
         become = "stored" if query or advice else "in force"
@@ -88,16 +94,39 @@ def _current(gateways: Sequence[ApiEndpoint], path: str) -> dict[str, Any]:
 
 
 def _table(app: str, value: Any) -> "RouteTable":
-    """Return the table of a document. Raises CommandError with all faults."""
+    """Return the table of a stored document. Raises CommandError with all faults."""
     from smartgw.proxy.app_rules import read
     from smartgw.rules.document import RulesRefused
     from smartgw.rules.table import RouteTable
 
     try:
-        return RouteTable(app, read(value))
+        return RouteTable(app, read(value, strict=False))
     except RulesRefused as refused:
         faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in refused.faults)
         raise CommandError(faults) from None
+
+
+def _trial_table(app: str, file: str) -> "RouteTable":
+    """Return the table of a rules file. Raises CommandError with all errors."""
+    from smartgw.proxy.app_rules import read
+    from smartgw.rules.document import RulesRefused
+    from smartgw.rules.table import RouteTable
+
+    document, text = read_source(file)
+    try:
+        return RouteTable(app, read(document))
+    except RulesRefused as refused:
+        raise _invalid(file, text, ((one.pointer, one.message) for one in refused.faults)) from None
+
+
+def _invalid(file: str, text: str, errors: Iterable[tuple[str, str]]) -> CommandError:
+    """Return an error with one `FILE:LINE: POINTER: MESSAGE` line per mistake, in file order."""
+    source = SourceLines(text)
+    lines = [
+        f"{source.locate(file, pointer)}: {pointer or '/'}: {message}"
+        for pointer, message in sorted(errors, key=lambda error: source.line_of(error[0]) or 0)
+    ]
+    return CommandError("\n".join(lines))
 
 
 # ---- the order ----

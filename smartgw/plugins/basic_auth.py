@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.errors import Reason
-from smartgw.plugins.passwords import NO_PASSWORD, is_hash
+from smartgw.plugins.passwords import MAX_BCRYPT_COST, decoy_hash, is_hash
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.routed import Routed
 from smartgw.tenants.secret_names import secret_in
@@ -53,10 +53,15 @@ class BasicAuthPlugin(Plugin):
             # While rules are only checked, a secret is still its name.
             is_name = hashed is written and secret_in(written)[1] is not None
             if not is_name and not is_hash(hashed):
-                users.refuse(name, "must be a hash: run `smartgw hash`")
+                users.refuse(
+                    name,
+                    "must be a hash from `smartgw hash`, or a bcrypt hash (`htpasswd -nB`) with a "
+                    f"cost of 4 to {MAX_BCRYPT_COST}",
+                )
             if ":" in name or not name:
                 users.refuse(name, "must be a name without colons")
             self._hashes[name.encode(errors="replace")] = hashed
+        self._decoy = decoy_hash(self._hashes.values())
         if not 0 < len(self._hashes) <= _MAX_USERS:
             settings.refuse("users", f'must be 1 to {_MAX_USERS} users: {{"anna": "$scrypt$..."}}')
 
@@ -68,13 +73,16 @@ class BasicAuthPlugin(Plugin):
         if hashed is None:
             # As slow as a wrong password, so that names cannot be guessed one by one.
             # With the name in it, no other name's result is remembered for this one.
-            return CheckPassword(name + b":" + password, NO_PASSWORD)
+            return CheckPassword(name + b":" + password, self._decoy)
         return CheckPassword(password, hashed)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == BUSY:
             return PluginRefusal(Reason.OVERLOADED)
-        return None if result is True else self._refusal
+        if result is not True:
+            return self._refusal
+        routed.user = _credentials(exchange.request.lines)[0] or b""
+        return None
 
 
 def _credentials(lines: list[bytes]) -> tuple[bytes | None, bytes]:

@@ -45,10 +45,12 @@ def read_plugin(
     pointer: str,
     variables: frozenset[str] = frozenset(),
     reveal: Reveal | None = None,
+    strict: bool = True,
 ) -> Plugin:
     """Return the plugin of an entry, such as `{"body": {"most": 1000}}`.
 
-    `variables`: those that all paths of its route have. Raises RulesRefused with all faults.
+    `variables`: those that all paths of its route have. `strict`: see `PluginForm`.
+    Raises RulesRefused with all faults.
     """
     if not isinstance(value, Mapping) or len(value) != 1:
         message = 'must be one plugin with its settings, such as {"body": {"most": 1000}}'
@@ -58,7 +60,7 @@ def read_plugin(
         message = f"there is no plugin {shown(name)}; there are {', '.join(PLUGINS)}"
         raise RulesRefused(RulesFault(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
-    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables, reveal)
+    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables, reveal, strict)
     plugin = PLUGINS[name](form)
     form.end()
     if not form.faults and form.secrets != len(secrets_in(entry.encode())):

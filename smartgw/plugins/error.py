@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.plugins.plugin import Ask, Plugin, PluginForm
 from smartgw.plugins.respond import MAX_BODY, media_type
+from smartgw.plugins.templates import reject_placeholders
 from smartgw.rules.routed import PluginResponse, Routed
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ class ErrorPlugin(Plugin):
         self._bodies: dict[int, bytes] = {}
         for status in settings:
             body = settings.text(status, MAX_BODY).encode()
+            reject_placeholders(settings, status, body)
             if status in _STATUSES:
                 self._bodies[int(status)] = body
             else:

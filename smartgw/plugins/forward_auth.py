@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.errors import Reason
 from smartgw.field_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
+from smartgw.plugins.header_names import read_names
 from smartgw.plugins.headers import FieldChanges, change_request
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
 from smartgw.rules.document import UpstreamUrl
-from smartgw.rules.form import shown
 from smartgw.rules.paths import may_have_dots
 from smartgw.rules.routed import PluginAnswer, Routed
 from smartgw.tenants.egress import Networks
 from smartgw.transport.headers import VIA
-from smartgw_hosts.http.syntax import is_token, name_as_read
+from smartgw_hosts.http.syntax import name_as_read
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -78,13 +78,8 @@ class ForwardAuthPlugin(Plugin):
         self._url = UpstreamUrl(
             scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
         )
-        names = []
-        for pointer, name in settings.texts("fields", _MAX_FIELDS):
-            field = name.encode(errors="replace")
-            if not is_token(field) or ours_in_requests(field):
-                settings.fault(pointer, f"{shown(name)} is no field that an app can get")
-            names.append(name_as_read(field))
-        self._fields = frozenset(names)
+        entries = settings.texts("fields", _MAX_FIELDS)
+        self._fields = read_names(settings, entries, ours_in_requests)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         request = exchange.request

@@ -1,9 +1,10 @@
-"""Hashes passwords with scrypt (RFC 7914), in the PHC string format."""
+"""Hashes passwords with scrypt (RFC 7914), in the PHC string format, and verifies bcrypt."""
 
 import base64
 import hashlib
 import hmac
 import re
+from collections.abc import Iterable
 from typing import Final
 
 _COST: Final = 14
@@ -12,6 +13,13 @@ SALT_BYTES: Final = 16
 _HASH: Final = re.compile(r"\$scrypt\$ln=14,r=8,p=1\$([A-Za-z0-9+/]{22})\$([A-Za-z0-9+/]{43})\Z")
 NO_PASSWORD: Final = f"$scrypt$ln={_COST},r=8,p=1${'A' * 22}${'A' * 43}"
 """A hash that no known password has."""
+MAX_BCRYPT_COST: Final = 14
+"""Caddy's default, which takes about a second. Each step doubles the time."""
+_MIN_BCRYPT_COST: Final = 4
+# The last character of the salt encodes only two bits, and the library rejects other values.
+_BCRYPT: Final = re.compile(r"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}\Z")
+_BCRYPT_BYTES: Final = 72
+"""bcrypt ignores the rest of a password, as did the tool that created the hash."""
 
 
 def hash_password(password: bytes, salt: bytes) -> str:
@@ -21,14 +29,29 @@ def hash_password(password: bytes, salt: bytes) -> str:
 
 
 def is_hash(text: str) -> bool:
-    """Return whether a text is a hash of `hash_password`."""
-    return _HASH.match(text) is not None
+    """Return whether a text is a hash of `hash_password`, or a bcrypt hash of bounded cost."""
+    is_bcrypt = _MIN_BCRYPT_COST <= _bcrypt_cost(text) <= MAX_BCRYPT_COST
+    return is_bcrypt or _HASH.match(text) is not None
+
+
+def decoy_hash(hashes: Iterable[str]) -> str:
+    """Return a hash that no known password has, with the highest bcrypt cost of these, if any."""
+    cost = max(map(_bcrypt_cost, hashes), default=0)
+    return f"$2b${cost:02}${'.' * 53}" if cost else NO_PASSWORD
+
+
+def _bcrypt_cost(text: str) -> int:
+    found = _BCRYPT.match(text)
+    return 0 if found is None else int(found[1])
 
 
 def matches(password: bytes, hashed: str) -> bool:
     """Return whether a password has this hash. Takes as long as hashing."""
     found = _HASH.match(hashed)
-    assert found is not None
+    if found is None:
+        import bcrypt  # Most gateways never need it.
+
+        return bcrypt.checkpw(password[:_BCRYPT_BYTES], hashed.encode())
     salt, digest = (base64.b64decode(part + "=" * (-len(part) % 4)) for part in found.groups())
     return hmac.compare_digest(_scrypt(password, salt), digest)
 

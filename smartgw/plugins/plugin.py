@@ -42,6 +42,8 @@ class PluginForm(RulesForm):
         entry: the whole entry as canonical JSON.
         variables: the variables that the paths of its route have.
         secrets: how many of its texts were read as secrets.
+        strict: whether to reject text that looks like unsupported syntax. False for stored rules,
+            which an earlier version may have accepted.
     """
 
     def __init__(
@@ -52,6 +54,7 @@ class PluginForm(RulesForm):
         entry: str,
         variables: frozenset[str],
         reveal: Reveal | None,
+        strict: bool = True,
     ) -> None:
         """Without `reveal` the entry is only checked, and secrets stay names."""
         super().__init__(value, place, [])
@@ -59,6 +62,7 @@ class PluginForm(RulesForm):
         self.entry = entry
         self.variables = variables
         self.secrets = 0
+        self.strict = strict
         self._reveal = reveal
 
     def revealed(self, text: str) -> str:

@@ -3,8 +3,9 @@
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from smartgw.plugins.addresses import Networks
 from smartgw.plugins.plugin import Outcome, Plugin, PluginForm
+from smartgw.plugins.templates import reject_placeholders
+from smartgw.rules.networks import Networks
 from smartgw.rules.routed import PluginAnswer, Routed
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ class RespondPlugin(Plugin):
         super().__init__(settings)
         status = settings.number("status", 200, 599, 503)
         body = settings.text("body", MAX_BODY, _phrase(status)).encode()
+        reject_placeholders(settings, "body", body)
         if status in _BODILESS:
             body = b""
         lines = [media_type(body)] if body else []

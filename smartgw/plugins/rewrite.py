@@ -36,6 +36,8 @@ class RedirectPlugin(Plugin):
     def __init__(self, settings: PluginForm) -> None:
         super().__init__(settings)
         self._to = Template(settings, url=True)
+        if self._to.copies_path and not self._to.has_query:
+            self.advice = "a redirect drops the query string; add {query} to `to` to keep it"
         self._status = settings.number("status", 300, 399, 302)
         if self._status not in _REDIRECTS:
             settings.refuse("status", f"must be one of {', '.join(map(str, _REDIRECTS))}")

@@ -12,16 +12,33 @@ from smartgw.rules.routed import Routed
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
+PLACEHOLDERS: Final = TAKEN | {
+    "authority",
+    "client",
+    "method",
+    "prefix",
+    "request_id",
+    "scheme",
+    "user",
+}
+"""The values of a request that rules can use, in addition to the variables of its route."""
+_IN_URLS: Final = PLACEHOLDERS - {"user"}
+_IN_BODY: Final = re.compile(rf"(?<![${{])\{{(?:{'|'.join(sorted(PLACEHOLDERS))})\}}".encode())
+_FOREIGN: Final = re.compile(r"\$(?:[0-9{]|(?:request_uri|uri|args|is_args|host|scheme)\b)")
+"""Capture groups and variables in the syntax of other proxies."""
 _MAX_BYTES: Final = 2_048
 _MAX_PIECES: Final = 16
 """Each may be as long as the request's target."""
 _PIECE: Final = re.compile(r"\{([^{}]*)\}")
-_AUTHORITY: Final = r"(?:\{host\}|[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?"
+_AUTHORITY: Final = (
+    r"(?:\{authority\}|(?:\{host\}|[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)"
+)
 # What follows the authority must not be able to continue it.
 _URL: Final = re.compile(
-    rf"(https?://{_AUTHORITY})((?:[/?#]|\{{path\}}|\{{rest\}}|\{{query\}}).*)?", re.DOTALL
+    rf"((?:https?|\{{scheme\}})://{_AUTHORITY})((?:[/?#]|\{{(?:path|prefix|rest|query)\}}).*)?",
+    re.DOTALL,
 )
-_PATH: Final = re.compile(r"(?:/|\{path\}|\{rest\}).*", re.DOTALL)
+_PATH: Final = re.compile(r"(?:/|\{path\}|\{prefix\}|\{rest\}).*", re.DOTALL)
 _SEGMENT: Final = "!$&'()*+,;=:@"
 """What a path segment may have besides letters, digits and `-._~` (RFC 3986 3.3)."""
 _ANY: Final = _SEGMENT + "/?#[]%"
@@ -31,10 +48,12 @@ class Template:
     """The `to` of a plugin.
 
     `{path}` is the path as sent, `{rest}` what follows the segments that the route has matched,
-    `{query}` the query with its `?`, `{host}` the hostname. Other names are variables of the route.
+    `{query}` the query with its `?`, `{host}` the hostname. See `PLACEHOLDERS` for the others.
+    A variable of the route takes precedence over a placeholder with the same name.
 
     Attributes:
         has_query: it says itself what the query is.
+        copies_path: it contains `{path}` or `{rest}`.
     """
 
     def __init__(self, settings: PluginForm, *, url: bool) -> None:
@@ -50,10 +69,15 @@ class Template:
             settings.refuse("to", f"has {wrong}: write %XX")
         elif text.count("{") > _MAX_PIECES:
             settings.refuse("to", f"has too many parts of the request: write {_MAX_PIECES} at most")
+        elif settings.strict and (foreign := _FOREIGN.search(text)):
+            fix = "use {path}, {rest}, {query} or a path variable, or %24 for a literal $"
+            settings.refuse("to", f"{foreign[0]} is not supported; {fix}")
+        self._variables = settings.variables
+        self.copies_path = "{path}" in path or "{rest}" in path
         self._origin = _pieces(origin)
         self._path = _pieces(path)
         self.has_query = "?" in path or "{query}" in path
-        known = {*TAKEN, *settings.variables}
+        known = {*_IN_URLS, *settings.variables}
         for name in _PIECE.findall(text):
             if name not in known:
                 names = ", ".join(f"{{{each}}}" for each in sorted(known))
@@ -63,7 +87,7 @@ class Template:
 
     def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
         """Return path and query for the app, or None if a variable would make a dot segment."""
-        filled = _fill(self._path, exchange, routed)
+        filled = _fill(self._path, self._variables, exchange, routed)
         path, mark, query = filled.partition(b"?")
         if path[:1] != b"/":
             path = b"/" + path
@@ -78,12 +102,12 @@ class Template:
 
         A path begins with one slash, because browsers take `//x` and `/\\x` for another site.
         """
-        filled = _fill(self._path, exchange, routed)
+        filled = _fill(self._path, self._variables, exchange, routed)
         if not self._origin:
             return b"/" + filled.lstrip(b"/\\")
         if filled and filled[:1] not in b"/?#":
             filled = b"/" + filled
-        return _fill(self._origin, exchange, routed) + filled
+        return _fill(self._origin, frozenset(), exchange, routed) + filled
 
 
 def query_of(target: bytes) -> bytes:
@@ -102,7 +126,9 @@ def _pieces(text: str) -> tuple[bytes | str, ...]:
     return tuple(piece for piece in pieces if piece)
 
 
-def _fill(pieces: tuple[bytes | str, ...], exchange: "Exchange", routed: Routed) -> bytes:
+def _fill(
+    pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: "Exchange", routed: Routed
+) -> bytes:
     """Put the parts of a request in. Behind a written `?` they are values of parameters."""
     filled, asks = [], False
     for piece in pieces:
@@ -110,25 +136,51 @@ def _fill(pieces: tuple[bytes | str, ...], exchange: "Exchange", routed: Routed)
             filled.append(piece)
             asks = asks or b"?" in piece
             continue
-        part = _part(piece, exchange, routed)
-        if part is None:
+        if piece in variables:
             assert routed.found is not None
             part = routed.found.variables[piece]
             part = part if asks else quote_from_bytes(part, safe=_SEGMENT).encode()
+        else:
+            part = placeholder_value(piece, exchange, routed)
         filled.append(quote_from_bytes(part, safe="/").encode() if asks else part)
     return b"".join(filled)
 
 
-def _part(name: str, exchange: "Exchange", routed: Routed) -> bytes | None:
-    """Return a part of the request as sent, or None if the name is that of a variable."""
-    target, found = exchange.request.target, routed.found
-    if name == "host":
-        return exchange.hostname
-    if name == "query":
-        return query_of(target)
-    path = b"/" if target == b"*" else target.partition(b"?")[0]
+def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
+    """Return the unescaped value of one of the `PLACEHOLDERS` for a request."""
+    request = exchange.request
+    match name:
+        case "client":
+            return exchange.client.encode()
+        case "host":
+            return exchange.hostname
+        case "authority":
+            _, colon, port = request.authority.rpartition(b":")
+            has_port = colon and port.isdigit() and len(port) <= 5
+            return exchange.hostname + colon + port if has_port else exchange.hostname
+        case "scheme":
+            return exchange.downstream.client_address.caller_scheme(request)
+        case "method":
+            return request.method
+        case "request_id":
+            return exchange.request_id
+        case "user":
+            consumer = exchange.consumer
+            if routed.user or consumer is None:
+                return routed.user
+            return consumer.name.encode(errors="surrogatepass")
+        case "query":
+            return query_of(request.target)
+    path = b"/" if request.target == b"*" else request.target.partition(b"?")[0]
     if name == "path":
         return path
-    if name == "rest":
-        return path if found is None else behind(path, found.matched_segments)
-    return None
+    rest = path if routed.found is None else behind(path, routed.found.matched_segments)
+    return rest if name == "rest" else path[: len(path) - len(rest)]
+
+
+def reject_placeholders(settings: PluginForm, field: str, body: bytes) -> None:
+    """Record an error if a fixed response body contains a placeholder, which would not expand."""
+    if settings.strict and (found := _IN_BODY.search(body)):
+        name = found[0].decode()[1:-1]
+        fix = f"remove it, or write {{ {name} }} with spaces if it is part of a script"
+        settings.refuse(field, f"placeholders such as {{{name}}} do not work in a body; {fix}")

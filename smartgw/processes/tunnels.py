@@ -7,8 +7,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from smartgw.admission.callers import caller_of, ip_of
+from smartgw.admission.callers import caller_of
 from smartgw.admission.sharing import may_have_more
+from smartgw.client_ip import ip_of
 from smartgw.errors import Reason
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.snapshot import HostEntry

@@ -32,18 +32,23 @@ def _passes(name: bytes) -> bool:
     return kind in (PASS, MARK, HOST) or kind >= KEPT
 
 
-def read(value: object, secrets: Reveal | None = None) -> Rules:
-    """Return the rules of a JSON value. Raises RulesRefused with all faults."""
-    return read_rules(
-        value, Readers(partial(read_plugin, reveal=secrets), _passes, canonical_label)
-    )
+def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -> Rules:
+    """Return the rules of a JSON value. Raises RulesRefused with all faults.
+
+    Stored rules are read without `strict`, because they must keep loading when a later version
+    rejects more mistakes at write time.
+    """
+    plugin = partial(read_plugin, reveal=secrets, strict=strict)
+    return read_rules(value, Readers(plugin, _passes, canonical_label, strict))
 
 
-def read_platform(value: object, secrets: Reveal | None = None) -> tuple[PluginEntry, ...]:
+def read_platform(
+    value: object, secrets: Reveal | None = None, *, strict: bool = True
+) -> tuple[PluginEntry, ...]:
     """Return the plugins for all apps. Raises RulesRefused with all faults."""
     faults: list[RulesFault] = []
     form = RulesForm(value, "", faults)
-    plugins = read_plugins(form, partial(read_plugin, reveal=secrets))
+    plugins = read_plugins(form, partial(read_plugin, reveal=secrets, strict=strict))
     form.end()
     if faults:
         raise RulesRefused(*faults)
@@ -77,7 +82,7 @@ def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
     if update.rules is None:
         return update
     try:
-        rules = read(parse_object(update.rules), _revealer(vault, update.secrets))
+        rules = read(parse_object(update.rules), _revealer(vault, update.secrets), strict=False)
         table = RouteTable(update.app_id, rules)
     except Exception as error:
         # Another version wrote them, or it is an error of ours, which must not hold up other apps.
@@ -91,7 +96,8 @@ def platform_plugins(update: PlatformUpdate, vault: Vault | None) -> tuple[Plugi
     if update.rules is None:
         return ()
     try:
-        return read_platform(parse_object(update.rules), _revealer(vault, update.secrets))
+        secrets = _revealer(vault, update.secrets)
+        return read_platform(parse_object(update.rules), secrets, strict=False)
     except Exception as error:
         _log.error("the plugins for all apps cannot be read: %r", error)
         return None

@@ -358,7 +358,9 @@ class Filters:
             return None
         request, sni = exchange.request, exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
-        found = rules.find(request.method, exchange.hostname, sni, request.target, lines)
+        found = rules.find(
+            request.method, exchange.hostname, sni, request.target, lines, exchange.client
+        )
         if isinstance(found, Missing):
             exchange.routed = Routed(None, plugins)
             exchange.routed.allow = found.allow

@@ -327,8 +327,9 @@ class Proxy(ExchangeHandler):
         if exchange.mark is None:
             if exchange.routed is not None or exchange.side is not None:
                 lines += upstreams.fields(exchange, head.status, lines)
-            origin = exchange.request.noted.get(headers.ORIGIN)
-            cors.complete(vhost.policy, origin, lines, head.marked)
+            if exchange.routed is None or not exchange.routed.public_cors:
+                origin = exchange.request.noted.get(headers.ORIGIN)
+                cors.complete(vhost.policy, origin, lines, head.marked)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return
         # What else is ours, the gateway says that the client speaks with.

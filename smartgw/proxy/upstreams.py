@@ -8,6 +8,9 @@ from typing import Final, cast
 
 from smartgw.calls.operations import CHANGELESS
 from smartgw.errors import Reason
+from smartgw.plugins.header_values import escape_path
+from smartgw.plugins.headers import FieldChanges, change_request
+from smartgw.plugins.templates import placeholder_value
 from smartgw.proxy import sticky
 from smartgw.routing.policy import AppState, StickyBy
 from smartgw.routing.snapshot import Snapshot, VirtualHost
@@ -17,6 +20,7 @@ from smartgw.rules.paths import behind
 from smartgw.rules.routed import Routed
 from smartgw.rules.weights import upstreams_of
 from smartgw.transport.exchange import SAFE_METHODS, Exchange
+from smartgw.transport.headers import first_value
 from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import RequestHead
 
@@ -26,6 +30,8 @@ OFF: Final = {
     AppState.UNREADABLE: Reason.NOT_READY,
 }
 """Why an app that is not active serves nobody."""
+_PREFIX: Final = b"x-forwarded-prefix"
+_MAX_PREFIX_BYTES: Final = 2_048
 
 
 def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
@@ -39,6 +45,8 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         routed.left = [HOSTS]
     else:
         route = found.route
+        if route.strip_path and routed.target is None and not _announce_prefix(exchange, routed):
+            return Reason.HEAD_TOO_LARGE
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
             routed.left = [route.to[0][0]]
@@ -51,6 +59,30 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     # A host must not get a reserved path from anyone (3.1), however it comes about.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
+
+
+def _announce_prefix(exchange: Exchange, routed: Routed) -> bool:
+    """Put the prefix that `strip_path` removes in X-Forwarded-Prefix, unless a rule decides it.
+
+    Returns:
+        False if the prefix is too long for a header.
+    """
+    request = exchange.request
+    prefix = placeholder_value("prefix", exchange, routed).rstrip(b"/")
+    if not prefix or request.target == b"*":
+        return True
+    outer = first_value(request.lines, _PREFIX)
+    if routed.received is not None:
+        replaced = any([_PREFIX in names for names in routed.guarded])
+        if replaced or outer != first_value(routed.received.lines, _PREFIX):
+            return True
+    # Only a trusted proxy can send this header, for the prefix that it has stripped itself.
+    value = (outer or b"").rstrip(b"/") + escape_path(prefix)
+    if len(value) > _MAX_PREFIX_BYTES:
+        return False
+    line = b"X-Forwarded-Prefix: " + value
+    change_request(exchange, routed, FieldChanges(frozenset((_PREFIX,)), [], [line]))
+    return True
 
 
 def target_of(exchange: Exchange, routed: Routed) -> bytes | None:

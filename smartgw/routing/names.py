@@ -103,6 +103,13 @@ def canonical_origin(text: str) -> str:
     Raises ValueError with the error and its remedy.
     """
     _bound(text, MAX_ORIGIN)
+    if "*" in text:
+        raise ValueError(
+            f"{shown(text)}: must be scheme://host without wildcards, because listed origins may "
+            "send credentials. To allow every origin without credentials, set the response header "
+            "Access-Control-Allow-Origin to * in the app's rules, or let the app handle CORS "
+            "(own_cors)"
+        )
     match = _ORIGIN.match(text)
     if match is None:
         raise ValueError(

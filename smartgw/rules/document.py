@@ -66,6 +66,7 @@ class RouteMatch:
         path: the pattern of the path.
         methods: empty for any. GET brings HEAD.
         hosts, sni: names in lower case, empty for any. `.name` is any name below it.
+        clients: networks that contain the client's address, empty for any.
     """
 
     path: PathPattern
@@ -75,6 +76,7 @@ class RouteMatch:
     headers: tuple[Criterion, ...] = ()
     cookies: tuple[Criterion, ...] = ()
     query: tuple[Criterion, ...] = ()
+    clients: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

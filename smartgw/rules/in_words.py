@@ -20,6 +20,8 @@ def _criteria(row: Row) -> Iterator[str]:
     for kind, name in (("host", row.host), ("sni", row.sni)):
         if name:
             yield f"{kind}={'*' if name.startswith(b'.') else ''}{name.decode()}"
+    if match.clients:
+        yield f"client={','.join(match.clients)}"
     for kind, criteria in (
         *(("header", match.headers), ("cookie", match.cookies), ("query", match.query)),
     ):

@@ -5,6 +5,7 @@ from typing import Final
 
 from smartgw.rules.criteria import Check, checks_of
 from smartgw.rules.document import Route, RouteMatch
+from smartgw.rules.networks import Networks
 from smartgw.rules.paths import VARIABLE, Segments, folded
 
 _ENDLESS: Final = 1 << 60
@@ -21,9 +22,10 @@ class Row:
         guards: the guards of its route.
         checks: the criteria of its match.
         methods: those of its match, None for any.
+        clients: the networks of its match, None for any.
     """
 
-    __slots__ = ("checks", "guards", "host", "match", "methods", "place", "route", "sni")
+    __slots__ = ("checks", "clients", "guards", "host", "match", "methods", "place", "route", "sni")
 
     def __init__(
         self,
@@ -33,6 +35,7 @@ class Row:
         sni: bytes,
         guards: frozenset[str],
         checks: list[Check],
+        clients: Networks | None,
     ) -> None:
         self.place = 0
         self.route = route
@@ -41,6 +44,7 @@ class Row:
         self.sni = sni
         self.guards = guards
         self.checks = checks
+        self.clients = clients
         self.methods = match.methods or None
 
 
@@ -167,12 +171,22 @@ def _rows(routes: Iterable[Route]) -> Iterator[Row]:
         guards = frozenset(plugin.text for plugin in route.plugins if plugin.guard)
         for match in route.matches:
             checks = checks_of(match)
+            clients = _clients_of(match)
             for host in match.hosts or (b"",):
                 for sni in match.sni or (b"",):
-                    yield Row(route, match, host, sni, guards, checks)
+                    yield Row(route, match, host, sni, guards, checks, clients)
 
 
-_Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], int, int, bool]
+def _clients_of(match: RouteMatch) -> Networks | None:
+    if not match.clients:
+        return None
+    networks = Networks()
+    for text in match.clients:
+        networks.add(text, allowed=True)
+    return networks
+
+
+_Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], bool, int, int, bool]
 
 
 def _rank(row: Row) -> _Rank:
@@ -183,7 +197,7 @@ def _rank(row: Row) -> _Rank:
     named = len(match.headers) + len(match.cookies)
     return (
         *(-row.route.priority, path, _name_rank(row.host), _name_rank(row.sni)),
-        *(-named, -len(match.query), not match.methods),
+        *(not match.clients, -named, -len(match.query), not match.methods),
     )
 
 

@@ -6,8 +6,10 @@
 import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
+from ipaddress import ip_network
 from typing import Final
 
+from smartgw.client_ip import ip_of
 from smartgw.rules.document import (
     HOSTS,
     Criterion,
@@ -21,6 +23,7 @@ from smartgw.rules.document import (
     glob_of,
 )
 from smartgw.rules.form import RulesForm, is_text, shown
+from smartgw.rules.networks import MAX_NETWORKS
 from smartgw.rules.paths import PathPattern
 from smartgw.rules.patterns import read_pattern
 from smartgw.rules.plugin_entry import PluginEntry
@@ -46,7 +49,21 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}\Z")
 _METHOD = re.compile(r"[A-Z][A-Z0-9_-]{0,31}\Z")
 _ALL = RouteMatch(PathPattern())
 _OWN_HOSTS = ((HOSTS, 1),)
-_OF_A_MATCH = ("path", "prefix", "methods", "hosts", "sni", "headers", "cookies", "query")
+_OF_A_MATCH = (
+    "path",
+    "prefix",
+    "methods",
+    "hosts",
+    "sni",
+    "headers",
+    "cookies",
+    "query",
+    "clients",
+)
+_NEVER_IN_HEADER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]|\A[ \t]|[ \t]\Z")
+_NEVER_IN_COOKIE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f;]|[ \t]\Z")
+_FOREIGN_VALUE = re.compile(r"\^|\(\?|\.[*+]|~[ *^]|\{[A-Za-z_][\w.-]*\}\Z")
+"""The start of a regular expression, or a placeholder."""
 
 
 @dataclass(frozen=True)
@@ -57,11 +74,13 @@ class Readers:
         plugin: reads an entry of a list of plugins.
         passes: whether a request field, by its name, reaches apps as the client sent it (3.5).
         label: returns a label of a hostname in the form that requests have. Raises ValueError.
+        strict: whether to reject matches that can never apply or that use unsupported syntax.
     """
 
     plugin: ReadPlugin
     passes: Callable[[bytes], bool]
     label: Callable[[str], str]
+    strict: bool = True
 
 
 def read_rules(value: object, readers: Readers) -> Rules:
@@ -172,8 +191,9 @@ class _RouteReader:
             self._hostnames(form, "hosts"),
             self._hostnames(form, "sni"),
             self._headers(form),
-            _criteria(form, "cookies"),
-            _criteria(form, "query"),
+            _criteria(form, "cookies", self._readers.strict),
+            _criteria(form, "query", self._readers.strict),
+            _clients(form),
         )
         form.end()
         return match
@@ -191,16 +211,20 @@ class _RouteReader:
         return tuple(found)
 
     def _headers(self, form: RulesForm) -> tuple[Criterion, ...]:
-        found = _criteria(form, "headers")
+        found = _criteria(form, "headers", self._readers.strict)
         for criterion in found:
             if not self._readers.passes(criterion.name):
                 name = criterion.name.decode()
                 pointer = f"{form.pointer_of('headers')}/{name}"
                 form.fault(pointer, "is removed or replaced by the gateway; write another header")
-        return tuple([replace(one, name=name_as_read(one.name)) for one in found])
+        found = tuple([replace(one, name=name_as_read(one.name)) for one in found])
+        absent = {one.name for one in found if one.value is None}
+        if self._readers.strict and any(one.value and one.name in absent for one in found):
+            form.refuse("headers", "can never match: one header must be both present and absent")
+        return found
 
 
-def _criteria(form: RulesForm, member: str) -> tuple[Criterion, ...]:
+def _criteria(form: RulesForm, member: str, strict: bool) -> tuple[Criterion, ...]:
     """Return the names and values of `headers`, `cookies` or `query`."""
     wanted = form.form(member)
     if form.value(member) == {}:
@@ -210,12 +234,51 @@ def _criteria(form: RulesForm, member: str) -> tuple[Criterion, ...]:
         value = wanted.value(name)
         if not is_text(name, MAX_BYTES) or (member != "query" and not is_token(name.encode())):
             wanted.refuse(name, "is not a valid name; write letters, digits and hyphens")
+        elif strict and (mistake := _mistake_in(member, name, value)):
+            wanted.refuse(name, mistake)
         elif value is None or value is False:  # TOML has no null
             found.append(Criterion(name.encode(), None))
         elif isinstance(value, str) and is_text(value, MAX_BYTES):
             found.append(Criterion(name.encode(), glob_of(value)))
         else:
             wanted.refuse(name, f"{shown(value)} is no text; write one, or null for none there")
+    return tuple(found)
+
+
+def _mistake_in(member: str, name: str, value: object) -> str:
+    """Return why a criterion cannot mean what its author intended, or an empty string."""
+    if "*" in name or name.startswith("^"):
+        return "name patterns are not supported in a match; write the full name"
+    if not isinstance(value, str):
+        return ""
+    if member == "headers" and _NEVER_IN_HEADER.search(value):
+        return (
+            "can never match: a header value has no line breaks, control characters or "
+            "surrounding spaces; remove them"
+        )
+    if member == "cookies" and _NEVER_IN_COOKIE.search(value):
+        return (
+            "can never match: a cookie value has no semicolons, line breaks, control characters "
+            "or trailing spaces; remove them"
+        )
+    if _FOREIGN_VALUE.match(value):
+        return "regular expressions and placeholders are not supported here; use * for any text"
+    return ""
+
+
+def _clients(form: RulesForm) -> tuple[str, ...]:
+    """Return the networks of `clients` in canonical form."""
+    found: dict[str, None] = {}
+    for pointer, text in form.texts("clients", MAX_NETWORKS):
+        try:
+            network = ip_network(text)
+        except ValueError as error:
+            form.fault(pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}")
+            continue
+        first = ip_of(str(network.network_address))
+        if first is not None and first.version != network.version and network.prefixlen >= 96:
+            form.fault(pointer, f"can never match; write it in IPv4 notation, such as {first}")
+        found[str(network)] = None
     return tuple(found)
 
 
@@ -264,5 +327,5 @@ def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
 
 def _plain(match: RouteMatch) -> object:
     """Return what is equal for two matches that fit the same requests."""
-    lists = (match.hosts, match.sni, match.headers, match.cookies, match.query)
+    lists = (match.hosts, match.sni, match.headers, match.cookies, match.query, match.clients)
     return (match.path.segments, match.path.whole, match.methods, *map(frozenset, lists))

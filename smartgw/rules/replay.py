@@ -63,10 +63,10 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
 
 
 def _depends(row: Row, *, has_query: bool) -> bool:
-    """Return whether a match asks for something that no log has."""
+    """Return whether a match asks for something that a replay does not know."""
     match = row.match
     unknown = [one for one in match.headers if one.name != _AGENT]
-    return bool(unknown or match.cookies or row.sni or (match.query and has_query))
+    return bool(unknown or match.cookies or match.clients or row.sni or (match.query and has_query))
 
 
 def _fits(row: Row, agent: bytes | None) -> bool:

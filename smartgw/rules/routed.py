@@ -1,6 +1,6 @@
 """What the rules of an app have decided about one request."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -139,12 +139,14 @@ class Routed:
             tenant's app, or None. Only the platform's login services get these credentials.
         charged_app: for a forward, the app that the client called if its sender names it, else "".
         operation: for a forward, the name of the format or the price that its sender gives.
+        user: the user name that `basic_auth` has verified, or empty.
+        public_cors: a rule allows every origin to read the response, instead of the app's list.
     """
 
     __slots__ = (
         *("added", "allow", "answer", "caller", "encoder", "found", "left", "most", "next_plugin"),
         *("deployed", "guarded", "guarded_in_response", "withheld"),
-        *("charged_app", "operation"),
+        *("charged_app", "operation", "public_cors", "user"),
         *("plugins", "received", "seconds", "target", "told", "held", "upstream"),
     )
 
@@ -166,8 +168,10 @@ class Routed:
         self.told: object = None
         self.held: PluginResponse | None = None
         self.deployed: DeployedCall | None = None
-        self.guarded: tuple[frozenset[bytes], ...] = ()
-        self.guarded_in_response: tuple[frozenset[bytes], ...] = ()
+        self.guarded: tuple[Container[bytes], ...] = ()
+        self.guarded_in_response: tuple[Container[bytes], ...] = ()
         self.withheld: list[bytes] | None = None
         self.charged_app = ""
         self.operation = b""
+        self.user = b""
+        self.public_cors = False

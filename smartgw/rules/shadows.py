@@ -45,6 +45,9 @@ def advice_on(table: RouteTable) -> Iterator[RouteAdvice]:
             yield RouteAdvice(
                 each.name, f"{text} in a path of {each.name} fits only itself; write {{name}}"
             )
+    lists = [(each.name, each.plugins) for each in table.rules.routes]
+    for name, plugins in ((None, table.rules.plugins), *lists):
+        yield from (RouteAdvice(name, plugin.advice) for plugin in plugins if plugin.advice)
     if table.rows and all(row.match != _ALL for row in table.rows):
         message = "requests that fit no route get 404; a last route without match is for them"
         yield RouteAdvice(None, message)
@@ -98,6 +101,8 @@ def _covers(other: Row, row: Row) -> bool:
     """Return whether a row fits all that another fits, beside path and host."""
     wide, match = other.match, row.match
     if wide.methods and not (match.methods and match.methods <= wide.methods):
+        return False
+    if wide.clients and not (match.clients and set(match.clients) <= set(wide.clients)):
         return False
     if other.sni not in hosts_above(row.sni):
         return False

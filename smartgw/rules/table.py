@@ -66,11 +66,17 @@ class _Asked:
         allow: the methods of rows that fit but for their method, None without any.
     """
 
-    __slots__ = ("allow", "hosts", "method", "snis", "values")
+    __slots__ = ("allow", "client", "hosts", "method", "snis", "values")
 
     def __init__(
-        self, method: bytes, hosts: list[bytes], snis: set[bytes] | None, values: RequestValues
+        self,
+        method: bytes,
+        hosts: list[bytes],
+        snis: set[bytes] | None,
+        values: RequestValues,
+        client: str,
     ) -> None:
+        self.client = client
         self.method = method
         self.hosts = hosts
         self.snis = snis
@@ -100,6 +106,11 @@ class _Asked:
             self.values.spend(1)
             if self.snis is not None and row.sni not in self.snis:
                 continue
+            clients = row.clients
+            if clients is not None:
+                self.values.spend(_STEP + clients.lookups())
+                if not clients.find(self.client):
+                    continue
             methods = row.methods
             if methods is None or self.method in methods:
                 if self.values.meets(row.checks):
@@ -161,7 +172,13 @@ class RouteTable:
         self._always_odd = cased or self._slashed
 
     def find(
-        self, method: bytes, hostname: bytes, sni: bytes, target: bytes, lines: Sequence[bytes]
+        self,
+        method: bytes,
+        hostname: bytes,
+        sni: bytes,
+        target: bytes,
+        lines: Sequence[bytes],
+        client: str = "",
     ) -> FoundRoute | Missing:
         """Return the route of a request, or why it has none: HEAD_TOO_LARGE for too much work.
 
@@ -170,11 +187,12 @@ class RouteTable:
             sni: the name that the TLS connection is for, in lower case. Empty without one.
             target: the target of the request, with its query.
             lines: its field lines.
+            client: the client's IP address, empty if it is unknown.
         """
         path, _, query = target.partition(b"?")
         hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
         snis = set(hosts_above(sni)) if self._snis else None
-        asked = _Asked(method, hosts, snis, RequestValues(query, lines, self._names))
+        asked = _Asked(method, hosts, snis, RequestValues(query, lines, self._names), client)
         try:
             return self._find(path, asked)
         except TooManyLooksError:

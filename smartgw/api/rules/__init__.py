@@ -33,6 +33,7 @@ from smartgw.rules.in_words import match_text, target_text, upstream_text
 from smartgw.rules.reader import MAX_BYTES
 from smartgw.rules.shadows import RouteAdvice, advice_on
 from smartgw.rules.table import RouteTable
+from smartgw.source_lines import SourceLines
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.durable import ChangeRefused, Conflict, DurableState, StateUnavailable
 from smartgw.state.records import RecordKind
@@ -315,9 +316,22 @@ def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
         value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
         return value, read(value)
     except RulesRefused as refused:
-        raise _refused(*refused.faults) from None
+        raise _refused(*_with_lines(refused.faults, call.body.decode())) from None
     except ValueError as error:
         raise BadBody(("", f"is no {'TOML' if is_toml else 'JSON object'}: {error}")) from None
+
+
+def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
+    """Add its line number to each error, unless the document is a single line."""
+    if "\n" not in text.strip():
+        return list(faults)
+    source = SourceLines(text)
+    return [
+        replace(fault, message=f"{fault.message} (line {line})")
+        if (line := source.line_of(fault.pointer))
+        else fault
+        for fault in faults
+    ]
 
 
 def canonical(value: object) -> bytes:
@@ -376,7 +390,7 @@ def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str,
 @lru_cache(maxsize=16)
 def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
     """Return the rules of a document as `ShownRules`. Pages ask for the same ones every second."""
-    rules = app_rules.read(parse_object(document))
+    rules = app_rules.read(parse_object(document), strict=False)
     rows = RouteTable(app_id, rules).rows
     return {
         "routes": [

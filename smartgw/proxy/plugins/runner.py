@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.errors import Reason
 from smartgw.plugins.basic_auth import CheckPassword
+from smartgw.plugins.caching import keep_uncacheable
 from smartgw.plugins.forward_auth import AskService
 from smartgw.plugins.limit import Charge
 from smartgw.plugins.plugin import Ask, Plugin, PluginRefusal
@@ -263,6 +264,8 @@ class PluginRunner:
                     routed.plugins = ()
                     return _too_large(plugin, "response", excess)
             response.left -= 1
+        if response.status >= 300:
+            keep_uncacheable(routed, response)
         return None
 
     def _tell_back(self, response: PluginResponse, exchange: Exchange, result: object) -> None:

@@ -74,9 +74,9 @@ def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
     Path("a.json").write_text(json.dumps({"apps": {f"a{n}": {"limit": 0} for n in range(30)}}))
     Path("b.toml").write_text('delete = ["zones/x"]\n[apps.fine]\n[rules.nobody]\n')
     code, text = run("apply .")
-    assert (code, text.count("a.json: /apps/a")) == (1, 30)
-    assert "b.toml: /rules/nobody: no app nobody" in text
-    assert "b.toml: /delete/0: must be" in text
+    assert (code, text.count("a.json:1: /apps/a")) == (1, 30)
+    assert "b.toml:3: /rules/nobody: no app nobody" in text
+    assert "b.toml:1: /delete/0: must be" in text
     Path("a.json").write_text('{"apps": {"fine": {}}}')
     assert "b.toml: /apps/fine is in a.json too" in run("apply .")[1]
     taken = apply(both[0], 409, apps={"fine": {}, "other": {"label": "fine"}})

@@ -30,6 +30,7 @@ LAZY_IMPORTS = {
     "smartgw.cli.top": {"textual"},
     "smartgw.domains.public_suffixes": {"publicsuffixlist"},
     "smartgw.plugins.encoders": {"backports", "brotli", "compression"},
+    "smartgw.plugins.passwords": {"bcrypt"},
 }
 IO_MODULES = {
     *("asyncio", "io", "logging", "multiprocessing", "os", "random", "secrets", "select"),

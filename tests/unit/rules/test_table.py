@@ -300,7 +300,7 @@ def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
     """15.15: a long path, query and User-Agent and many cookies are ordinary."""
     kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
     routes = [
-        {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n};*"}} for kind, name in kinds]}
+        {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n})*"}} for kind, name in kinds]}
         for n in range(999)
     ]
     closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
@@ -308,7 +308,7 @@ def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:
     target = b"/Wiki/" + b"%D0%96" * 100 + b"/?q=" + b"%D0%96" * 100 + b"&page=1" * 30
     cookies = b"Cookie: " + b"; ".join(b"c%d=%060d" % (n, n) for n in range(60))
     agent = b"User-Agent: " + b"Mozilla/5.0 (X11; Linux x86_64) Chrome/141.0.7390.54 " * 4
-    for more, name in ((b"", "closed"), (b"Robot/998;", "r998")):
+    for more, name in ((b"", "closed"), (b"Robot/998)", "r998")):
         found = table.find(b"GET", b"x", b"", target, [agent + more, cookies])
         assert isinstance(found, FoundRoute)
         assert found.route.name == name

@@ -1,0 +1,164 @@
+"""15.13 over real sockets: placeholders, name patterns, CORS, caching and client matches."""
+
+import json
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import bcrypt
+import pytest
+
+from tests.support.gateway import Host
+from tests.support.plugin_gateway import Plugged
+from tests.support.raw_http import Answer
+from tests.support.upstreams import Upstream, answering
+
+
+@pytest.fixture(scope="module")
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+    with Plugged(tmp_path_factory.mktemp("plugged")) as plugged:
+        yield plugged
+
+
+def get(plugged: Plugged, host: Host, path: str = "/", *headers: str) -> Answer:
+    return plugged.gateway.ask(host.hostname, path, "GET", *headers)
+
+
+def received(answer: Answer) -> dict[str, str]:
+    """Return the headers that the echo app received, with repeated ones joined."""
+    found: dict[str, list[str]] = {}
+    for name, value in json.loads(answer.body)["headers"]:
+        found.setdefault(name.lower(), []).append(value)
+    return {name: " & ".join(values) for name, values in found.items()}
+
+
+def route(prefix: str, *plugins: object, **more: object) -> dict[str, Any]:
+    written = {"name": prefix.split("/")[1] or "all", "match": [{"prefix": prefix}], **more}
+    return written | ({"plugins": list(plugins)} if plugins else {})
+
+
+def test_placeholders_cannot_inject_anything(plugged: Plugged) -> None:
+    request = {
+        "X-Real-IP": "{client}",
+        "X-Url": "{scheme}://{host}{path}{query}",
+        "X-Id": "{id}",
+        "X-User": "{user}",
+        "X-Literal": r'{"a":{"b":"{method}"}} \{id} \$host',
+    }
+    response = {"Set-Cookie": "last={rest}; Secure", "Location": "{rest}"}
+    plugin = {"headers": {"request": {"set": request}, "response": {"set": response}}}
+    host = plugged.app({"routes": [route("/u/{id}", plugin)]})
+    path = "/u/a%0D%0AX-Admin:%201//evil.example;Path=/?q=1"
+    answer = get(plugged, host, path, "X-Real-IP: 6.6.6.6", "X-User: root")
+    headers = received(answer)
+    assert headers["x-real-ip"] == "127.0.0.1"
+    assert headers["x-url"] == f"http://{host.hostname}{path}"
+    assert headers["x-id"] == "a%0D%0AX-Admin:%201"
+    assert headers["x-literal"] == '{"a":{"b":"GET"}} {id} $host'
+    assert not {"x-user", "x-admin"} & set(headers)
+    assert answer.one("set-cookie") == "last=//evil.example%3BPath=/; Secure"
+    assert answer.one("location") == "/evil.example;Path=/"
+
+
+def test_placeholders_stay_within_the_head_limits(plugged: Plugged) -> None:
+    host = plugged.app([{"headers": {"request": {"set": {"X-Long": "{path}" * 8}}}}])
+    assert get(plugged, host).status == 200
+    answer = get(plugged, host, "/" + "a" * 4_000)
+    assert plugged.reason(answer.body) == "plugin_head_too_large"
+
+
+def test_bcrypt_and_the_user_placeholder(plugged: Plugged) -> None:
+    password = b"p" * 80
+    hashed = bcrypt.hashpw(password[:72], bcrypt.gensalt(4)).decode().replace("$2b$", "$2y$")
+    forward = {"request": {"set": {"X-User": "{user}"}, "remove": ["Authorization"]}}
+    host = plugged.app([{"basic_auth": {"users": {"zoë": hashed}}}, {"headers": forward}])
+
+    def login(name: str, password: bytes) -> Answer:
+        credentials = b64encode(name.encode() + b":" + password).decode()
+        return get(plugged, host, "/", f"Authorization: Basic {credentials}")
+
+    headers = received(login("zoë", password))
+    assert (headers["x-user"], "authorization" in headers) == ("zo%C3%AB", False)
+    assert login("zoë", b"wrong\0").status == 401
+    assert login("nobody", password).status == 401
+
+
+def test_name_patterns(plugged: Plugged) -> None:
+    reply = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-User-Id: anna\r\nX-Other: 1\r\n\r\n"
+    with closing(Upstream(answering(reply))) as service:
+        login = {"url": f"http://127.0.0.1:{service.port}/", "fields": ["X-User-*"]}
+        remove = {"request": {"remove": ["X-Debug-*", "Ho*"]}, "response": {"remove": ["Cont*"]}}
+        host = plugged.app([{"forward_auth": login}, {"headers": remove}])
+        answer = get(plugged, host, "/", "X_User_Role: admin", "x-debug-a: 1", "X-Debugger: 1")
+    headers = received(answer)
+    assert (headers["x-user-id"], headers["x-debugger"]) == ("anna", "1")
+    assert not {"x_user_role", "x-debug-a", "x-other"} & set(headers)
+    assert headers["host"].startswith(host.hostname)
+    assert (answer.one("content-type"), bool(answer.one("content-length"))) == ("", True)
+
+
+def test_every_origin_without_credentials(plugged: Plugged) -> None:
+    cors = {"Access-Control-Allow-Origin": "*", "Access-Control-Max-Age": "60"}
+    public = {"headers": {"response": {"set": cors}}}
+    fixed = route("/fixed", public, {"respond": {"status": 200}})
+    host = plugged.app({"routes": [fixed, route("/public", public), route("/")]})
+    origin = "https://a.example"
+    for origins, elsewhere in (([], ""), ([origin], origin)):
+        plugged.put(host.app, "", {"origins": origins})
+        for path in ("/fixed", "/public"):
+            answer = get(plugged, host, path, f"Origin: {origin}")
+            assert answer.one("access-control-allow-origin") == "*"
+            assert answer.one("access-control-max-age") == "60"
+            assert answer.one("access-control-allow-credentials") == ""
+        answer = get(plugged, host, "/", f"Origin: {origin}")
+        assert answer.one("access-control-allow-origin") == elsewhere
+
+
+def test_errors_are_never_cacheable(plugged: Plugged) -> None:
+    caching = {"Cache-Control": "max-age=99", "CDN-Cache-Control": "max-age=99", "Expires": "x"}
+    by_status = {"status": ["2xx", 404], "set": {"X-Listed": "1"}}
+    plugins = [{"headers": {"response": {"set": caching}}}, {"headers": {"response": by_status}}]
+    routes = [route("/app"), route("/closed", {"respond": {}})]
+    host = plugged.app({"routes": routes, "plugins": plugins})
+    for path, expected in (
+        ("/app", (200, "max-age=99", "max-age=99", "x", "1")),
+        ("/closed", (503, "no-store", "", "", "")),
+        ("/no-route", (404, "no-store", "", "", "1")),
+    ):
+        answer = get(plugged, host, path)
+        assert (answer.status, *map(answer.one, map(str.lower, (*caching, "X-Listed")))) == expected
+
+
+def test_strip_path_sends_the_prefix(plugged: Plugged) -> None:
+    def changing(**request: object) -> object:
+        return {"headers": {"request": request}}
+
+    routes = [
+        route("/a/{id}", strip_path=True),
+        route("/set", changing(set={"X-Forwarded-Prefix": "/own"}), strip_path=True),
+        route("/removed", changing(remove=["X-Forwarded-Prefix"]), strip_path=True),
+        route("/kept"),
+    ]
+    host = plugged.app({"routes": routes})
+    expected = {"/a/7/x": "/a/7", "/set/x": "/own", "/removed/x": None, "/kept/x": None}
+    for path, prefix in expected.items():
+        headers = received(get(plugged, host, path, "X-Forwarded-Prefix: //evil.example"))
+        assert headers.get("x-forwarded-prefix") == prefix
+    assert get(plugged, host, "/a/" + "7" * 3_000).status == 431
+
+
+def test_matching_on_the_client_address(plugged: Plugged) -> None:
+    def answering_to(name: str, network: str) -> object:
+        plugins = [{"respond": {"status": 200, "body": name}}]
+        return {"name": name, "match": [{"clients": [network]}], "plugins": plugins}
+
+    routes = [route("/"), answering_to("lan", "10.0.0.0/8"), answering_to("local", "127.0.0.1")]
+    host = plugged.app({"routes": routes})
+    assert get(plugged, host, "/", "X-Forwarded-For: 10.0.0.1").body == b"local"
+
+
+def test_a_redirect_can_keep_the_port(plugged: Plugged) -> None:
+    host = plugged.app([{"redirect": {"to": "{scheme}://{authority}/new{path}{query}"}}])
+    answer = plugged.gateway.ask(f"{host.hostname}:8080", "/x?y")
+    assert answer.one("location") == f"http://{host.hostname}:8080/new/x?y"
