@@ -116,7 +116,7 @@ class Api:
             audit,
             lambda: gateway.settings.base_domains,
             app_deleted,
-            lambda: gateway.tunnels.address,
+            lambda cluster: gateway.tunnels.address_of(cluster),
         )
         zones = ZonesApi(lambda: gateway.dns, audit, lambda: gateway.settings.base_domains)
         self._control: tuple[Bound, ...] = (

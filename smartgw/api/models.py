@@ -591,7 +591,12 @@ class TokenWrite(Model):
         examples=[["shop"]],
         description="Apps that its hosts may serve; `*` stands for any characters.",
     )
-    uses: int = Field(default=1, ge=1, le=MAX_USES, description="Number of hosts it may enrol.")
+    uses: int = Field(
+        default=1,
+        ge=1,
+        le=MAX_USES,
+        description="Number of hosts that it may have enrolled at once.",
+    )
     expires: Annotated[str, Field(max_length=40), judged(unix_of)] = Field(
         examples=["2027-01-31T12:00:00Z"],
         json_schema_extra={"format": "date-time"},
@@ -614,7 +619,10 @@ class TokenResource(StoredObject):
     prefix: str
     ephemeral: bool
     hosts: list[str] = Field(description="The hosts that it has enrolled.")
-    url: str = Field(examples=["https://gw.example:8443"])
+    url: str | None = Field(
+        examples=["https://gw.example:8443"],
+        description="Where hosts reach the token's cluster; null if this gateway does not know.",
+    )
     pin: str | None = Field(description="The key that it proves; null: its certificate counts.")
 
 

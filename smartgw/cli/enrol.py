@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from smartgw.cli import CommandError, known
+from smartgw.cli import CommandError, join, known
 from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
@@ -37,9 +37,9 @@ MAX_OWNERS_ASKED = 10
 
 HELP = "trust hosts: list enrolments, enrol a host, or end that"
 EXAMPLES = f"""\
-Without HOST the enrolments are listed. Those of enrolment files are not among them: a host is
-trusted by either. What is changed is in force within two seconds; a host that is removed loses its
-traffic and its connections.
+Without HOST, this lists enrollments, tokens and the hosts that joined with them. Entries of
+enrollment files are trusted too, but are not listed.
+Changes apply within two seconds. A host that is removed loses its traffic and its connections.
 
 {WHERE}
 examples:
@@ -114,7 +114,9 @@ def run(args: argparse.Namespace) -> int:
     if args.host is None:
         wanted = {"cluster": args.cluster} if args.cluster else None
         found = listed(gateways, "/api/v3/enrolments", "enrolments", wanted)
-        tell(found, _table(found["enrolments"]), as_json=args.json)
+        tokens = listed(gateways, "/api/v3/enrolment-tokens", "tokens")["tokens"]
+        found["tokens"] = [token for token in tokens if args.cluster in (None, token["cluster"])]
+        tell(found, _tables(found["enrolments"], found["tokens"]), as_json=args.json)
         return name_absent("enrol", gateways)
     cluster = args.cluster or _own_cluster(gateways)
     path = f"/api/v3/enrolments/{cluster}/{args.host}"
@@ -159,9 +161,25 @@ def _token(args: argparse.Namespace) -> int:
     }
     gateway, answer = ask_any(gateways, "PUT", path + token_id, wanted)
     said = done(answer, (201,))
+    url = args.url or said["url"]
+    if url is None:
+        ask(gateway, "DELETE", path + token_id)
+        raise CommandError(
+            f'{gateway.address} does not know how hosts reach cluster "{cluster}". Run this '
+            "command against a gateway of that cluster with --endpoint, or pass that gateway's "
+            "public HTTPS address with --url."
+        )
     _doubt(gateway, cluster, args.apps)
+    join.register_in_demo(args.dir, gateway, args.apps)
     pin = None if said["pin"] is None else PublicKey.parse(said["pin"])
-    joining = JoinString(args.url or said["url"], pin, text, tuple(args.apps), args.prefix or "")
+    joining = JoinString(
+        url=url,
+        pin=pin,
+        token=text,
+        apps=tuple(args.apps),
+        prefix=args.prefix or "",
+        cluster=cluster,
+    )
     lines = [
         # A line that is too long is wrapped at blanks, and there a shell would end the command.
         "smartgw host --to http://127.0.0.1:3000 \\",
@@ -200,10 +218,44 @@ def _own_cluster(gateways: Sequence[ApiEndpoint]) -> str:
     return str(status["gateway"]["cluster"])
 
 
+def _tables(
+    enrolments: Sequence[Mapping[str, Any]], tokens: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
+    if enrolments or not tokens:
+        yield from _table(enrolments)
+    if not tokens:
+        return
+    if enrolments:
+        yield ""
+    rows = [
+        (
+            token["token_id"],
+            token["cluster"],
+            _app_list(token["apps"]),
+            f"{len(token['hosts'])}/{token['uses']}",
+            token["expires"],
+        )
+        for token in tokens
+    ]
+    yield from listing(("TOKEN", "CLUSTER", "APPS", "USED", "EXPIRES"), rows, "")
+    joined = [
+        (host_id, token["cluster"], token["token_id"])
+        for token in tokens
+        for host_id in token["hosts"]
+    ]
+    if joined:
+        yield ""
+        yield from listing(("JOINED HOST", "CLUSTER", "TOKEN"), joined, "")
+
+
+def _app_list(apps: Sequence[str]) -> str:
+    return ", ".join(apps[:4]) + (", ..." if len(apps) > 4 else "")
+
+
 def _table(enrolments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = []
     for each in enrolments:
-        apps = ", ".join(each["apps"][:4]) + (", ..." if len(each["apps"]) > 4 else "")
+        apps = _app_list(each["apps"])
         rows.append(
             (each["host_id"], each["cluster"], apps, each["key_id"], each["expires"] or "never")
         )

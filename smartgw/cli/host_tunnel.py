@@ -2,16 +2,21 @@
 
 import argparse
 import asyncio
+import hashlib
+import json
 import logging
 import os
+import socket
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.cli import CommandError
 from smartgw.cli.host_check import CheckResult, check_app, check_key, tell
+from smartgw.cli.join import label_of
 from smartgw.cli.process import cancel_on_signal
 from smartgw.installation.extras import install_command
 from smartgw_hosts import keyfile
@@ -46,16 +51,55 @@ def _join(args: argparse.Namespace, joining: JoinString) -> None:
     args.pin = args.pin or joining.pin
     args.app = args.app or [app for app in joining.apps if "*" not in app]
     args.token = joining.token
-    token_id = joining.token.partition(".")[0]
-    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-    args.key = args.key or state / f"smartgw/{token_id}.seed"
+    if joining.cluster and args.cluster not in (None, joining.cluster):
+        args.usage_error(
+            f'the join string is for cluster "{joining.cluster}", not "{args.cluster}"; create '
+            f"one for that cluster with: smartgw enrol --token --cluster {args.cluster} --app APP"
+        )
+    args.cluster = args.cluster or joining.cluster or None
     try:
-        # The first start enrols the key, and all later ones need it.
-        keyfile.make_folder(args.key)
-        identity = keyfile.load(args.key) if args.key.exists() else keyfile.generate(args.key)
+        args.key = args.key or _default_key(joining, str(args.to))
+        # The first start enrolls the key and the id, and all later starts need both.
+        id_file = args.key.with_name(f"{args.key.name}.id")
+        if not args.key.exists():
+            keyfile.make_folder(args.key)
+            key_id = keyfile.generate(args.key).public_key.key_id
+            machine = label_of(socket.gethostname().partition(".")[0]) or "host"
+            id_file.write_text(f"{machine}-{key_id[:8]}\n")
+        key_id = keyfile.load(args.key).public_key.key_id
+        if not args.id and not joining.prefix and id_file.exists():
+            args.id = id_file.read_text().strip()
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
-    args.id = args.id or f"{joining.prefix or 'host-'}{identity.public_key.key_id}"
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
+    args.id = args.id or f"{joining.prefix or 'host-'}{key_id}"
+
+
+def _default_key(joining: JoinString, upstream: str) -> Path:
+    """Return the key file of a joining host. Raises OSError, keyfile.KeyFileError.
+
+    The file is named after what the host serves, so that a new join string finds the same host.
+    A link named after the token finds the file again when the app moves to another port.
+    """
+    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+    link = state / "smartgw" / f"{joining.token.partition('.')[0]}.seed"
+    served = json.dumps([joining.cluster, sorted(joining.apps), joining.prefix, upstream])
+    keyfile.make_folder(link)
+    with suppress(FileExistsError):
+        link.symlink_to(f"host-{hashlib.sha256(served.encode()).hexdigest()[:16]}.seed")
+    return link.resolve()
+
+
+def _print_url(args: argparse.Namespace, url: str) -> None:
+    if not url:
+        app = ascii(args.app[0])[1:-1]
+        fix = f"smartgw apps set {app} --label NAME"
+        _log.info("the gateway has no hostname for %s; to give it one, run: %s", app, fix)
+        return
+    facts = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
+    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
+        print(json.dumps(facts) if args.json else url, flush=True)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -89,6 +133,8 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         pin=args.pin,
         tls=tls,
         token=args.token_file or args.token,
+        cluster=args.cluster,
+        on_serving=None if args.check else partial(_print_url, args),
         insecure=args.insecure,
         weight=args.weight,
         region=args.region,

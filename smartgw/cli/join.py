@@ -11,6 +11,7 @@ import os
 import re
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -322,6 +323,20 @@ def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any
     if answer.detail("reason") == "name_taken":
         raise _NameTaken(f"{app_id} cannot be the app's name: {answer.error}; choose another --app")
     return _object(done(answer, (200, 201)))
+
+
+def register_in_demo(folder: Path | None, gateway: ApiEndpoint, apps: Sequence[str]) -> None:
+    """Register a token's apps with the demo's rate limit, if `gateway` belongs to a demo.
+
+    Failures are ignored, because the gateway registers the apps anyway when a host joins.
+    """
+    with suppress(CommandError):
+        demo = find(folder)
+        if demo is None or all(one.gateway.address != gateway.address for one in demo.clusters):
+            return
+        for app_id in apps:
+            if "*" not in app_id:
+                _register(gateway, demo, app_id)
 
 
 def _object(value: Any) -> Mapping[str, Any]:

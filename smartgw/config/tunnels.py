@@ -60,7 +60,7 @@ class TunnelsConfig(Section):
     openings: Limit = Field(
         default=60,
         description="Maximum number of attempts in 60 s from one address that name no enrolled "
-        "host. 0 is no limit.",
+        "host and have no valid token. 0 is no limit.",
     )
     failures: Limit = Field(
         default=10,

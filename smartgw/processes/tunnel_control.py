@@ -10,6 +10,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_address
 from typing import Final, Protocol, cast
 
 from smartgw.admission.callers import caller_of
@@ -21,6 +22,7 @@ from smartgw.config.load import Settings, split_host_port
 from smartgw.problems.events import named
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.problems.report import MAX_IDLE, REPORT_SECONDS, GatewayReport
+from smartgw.processes.joining import JoinRequest, JoinWriter, app_url
 from smartgw.processes.verifier import HostVerifier
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.tunnels import (
@@ -145,6 +147,7 @@ class HostTunnels:
         self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
         self._tokens: Mapping[str, EnrolmentToken] = {}
+        self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrolments)
         self._idle: dict[str, float] = {}
         self._places: tuple[TunnelPlace, ...] = ()
         self._run: asyncio.Task[None] | None = None
@@ -246,7 +249,9 @@ class HostTunnels:
         trust, now, wall = self._trust(asked), time.monotonic(), time.time()
         verified = self._verifier.enrolment(claims.host_id)
         known = trust.knows(opening) or (verified is not None and verified.key == described.key)
-        if wait := self._strangers.wait(caller, now, known=known):
+        # The token's own uses limit its hosts, of which many may share one address.
+        invited = not known and trust.invites(opening, wall)
+        if wait := self._strangers.wait(caller, now, known=known or invited):
             detail = "too many attempts from this address"
             return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
         try:
@@ -254,13 +259,22 @@ class HostTunnels:
             if admission.token is not None:
                 if verified is not None and verified.key != described.key:
                     raise not_enrolled()  # the id belongs to a host of the platform
-                await self._enrol(admission.token, opening)
+                durable = self._gateway.durable
+                assert durable is not None, "without a store there are no tokens"
+                request = JoinRequest(
+                    token=admission.token,
+                    host_id=claims.host_id,
+                    key=described.key,
+                    apps=admission.apps,
+                )
+                await self._joins.join(durable, request)
             elif admission.unconfirmed:
                 claim = HostClaim(claims.host_id, described.key, opening.token)
                 allowed_apps(await self._verifier.verify(claim), described.apps)
             check_boot(opening, trust.boots)
         except OpeningRefused as refused:
-            self._strangers.judged(caller, now, good=False)
+            if not (invited and refused.fault is OpeningFault.STATE_UNAVAILABLE):
+                self._strangers.judged(caller, now, good=False)
             _log.info("tunnel of %s refused: %s", claims.host_id, refused)
             return RefusedTunnel(refused.fault, refused.detail)
         self._strangers.judged(caller, now, good=True)
@@ -285,7 +299,17 @@ class HostTunnels:
             *(claims.host_id, described.key, claims.boot, described.weight),
             *(opening.resets, described.http2),
             holder=holder,
+            app_url=self._app_url(grant, described.apps),
         )
+
+    def _app_url(self, grant: Grant, announced: tuple[str, ...]) -> str:
+        """Return the URL of the first app that a host may serve, or "" if there is none."""
+        apps = grant.allowed(announced) if isinstance(grant, Enrolment) else ()
+        if not apps:
+            return ""
+        durable = self._gateway.durable
+        desired = None if durable is None else durable.desired
+        return app_url(apps[0], desired, self._gateway.settings)
 
     def _holder(self, granted: Sequence[str]) -> str:
         """Return whose share a host uses: its tenant's, or that of all hosts with the same grant.
@@ -313,9 +337,26 @@ class HostTunnels:
         by_token = (enrolment for token in self._tokens.values() for enrolment in token.enrolments)
         return [*by_token, *desired.all_of(Enrolment)]
 
-    @property
-    def address(self) -> tuple[str, str | None]:
-        """The URL for hosts, and the key to pin there, None where certificates count."""
+    def address_of(self, cluster_id: str) -> tuple[str | None, str | None]:
+        """Return the URL at which hosts reach a cluster, and the key to pin there.
+
+        The URL is None if this gateway does not know it. The key is None if no pin is needed.
+        """
+        if cluster_id == self._gateway.settings.cluster:
+            return self._own_address()
+        peer = self._gateway.view.peers.get(cluster_id)
+        if peer is None or not peer.gateways:
+            return None, None
+        first = peer.gateways[0]
+        if peer.plain:
+            # Gateways accept tunnels without TLS only from their own machine.
+            local = ip_address(first.host).is_loopback if first.by_address else False
+            return (first.url if local or first.host == "localhost" else None), None
+        if len(peer.keys) != 1:
+            return None, None  # during a rotation, only that cluster knows which key it uses
+        return first.url, peer.keys[0].text
+
+    def _own_address(self) -> tuple[str, str | None]:
         settings = self._gateway.settings
         listen, own = settings.listen, settings.tunnels
         if listen.links is not None:
@@ -328,14 +369,6 @@ class HostTunnels:
         if listen.https and settings.hostnames:
             return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", None
         return f"http://{authority_of(*split_host_port(listen.http[0]))}", None
-
-    async def _enrol(self, token: EnrolmentToken, opening: TunnelOpening) -> None:
-        """Store the enrolment of a host that has shown a token. Raises OpeningRefused."""
-        used = token.enrol(opening.claims.host_id, opening.description.key)
-        try:
-            await self._replace(token, used)
-        except (Conflict, StateUnavailable) as error:
-            raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, f"{error}; try again") from None
 
     async def _replace(self, token: EnrolmentToken, changed: EnrolmentToken) -> None:
         """Store a changed token. Raises Conflict, StateUnavailable."""

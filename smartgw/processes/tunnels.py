@@ -33,6 +33,7 @@ from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.judge import NONCE_SECONDS, OpeningNonce
 from smartgw_hosts.tunnel.opening import (
+    APP_URL_HEADER,
     NONCE_BYTES,
     PROTOCOL,
     STATUS,
@@ -71,7 +72,9 @@ class TunnelControl(Protocol):
 class _Accepted:
     """The connection of an accepted opening, as the tunnel on it needs it."""
 
-    def __init__(self, tunnels: "Tunnels", downstream: Http1Downstream, number: int) -> None:
+    def __init__(
+        self, tunnels: "Tunnels", downstream: Http1Downstream, number: int, app_url: str
+    ) -> None:
         self.bounds = tunnels.bounds
         self.deadlines = tunnels.pools.deadlines
         self.handler = tunnels.pools.handler
@@ -82,6 +85,7 @@ class _Accepted:
         self._tunnels = tunnels
         self._downstream = downstream
         self._number = number
+        self._app_url = app_url
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Answer 101, and pass the transport to the tunnel."""
@@ -89,7 +93,9 @@ class _Accepted:
         counters.tunnels += 1
         counters.upstream_connections += 1
         counters.upstream_connections_total += 1
-        return self._downstream.give_away(protocol, PROTOCOL)
+        url = self._app_url.encode()
+        headers = b"%b: %b\r\n" % (APP_URL_HEADER, url) if url else b""
+        return self._downstream.give_away(protocol, PROTOCOL, headers)
 
     def dismissed(self) -> None:
         """Record the end of the tunnel."""
@@ -245,7 +251,7 @@ class Tunnels:
             )
         )
         assert isinstance(pool, TunnelPool)
-        accepted = _Accepted(self, downstream, number)
+        accepted = _Accepted(self, downstream, number, admitted.app_url)
         tunnel = TunnelClient(accepted, pool, admitted, self._windows, self._places, self._most)
         accepted.tunnel = self._tunnels[number] = tunnel
         pool.add(tunnel)

@@ -63,6 +63,7 @@ class AdmittedTunnel:
     Attributes:
         http2: the host's app speaks HTTP/2.
         holder: whose share of connections and flow control windows the tunnel uses.
+        app_url: the URL of the host's first app, or "" if that app has no hostname.
     """
 
     host_id: str
@@ -72,6 +73,7 @@ class AdmittedTunnel:
     resets: int | None
     http2: bool = False
     holder: str = ""
+    app_url: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -59,6 +59,9 @@ class TunnelAgent:
         tls: TLS context that checks it, by default with the system's authorities.
         token: an enrolment token for the first start, or a token of the platform. A file is read
             for each tunnel.
+        cluster: the id of the host's cluster. A gateway of another cluster is not joined.
+        on_serving: called once, when a gateway first accepts a tunnel while the app is up. The
+            argument is the URL of the first app, or "" if the gateway knows none.
         insecure: dial other machines without TLS too, for development.
         tunnels: number of tunnels to each gateway process.
         boot_file: file for the last boot number, so that it rises even if the clock steps back.
@@ -81,6 +84,8 @@ class TunnelAgent:
         pin: PublicKey | None = None,
         tls: ssl.SSLContext | None = None,
         token: str | Path | None = None,
+        cluster: str | None = None,
+        on_serving: Callable[[str], None] | None = None,
         insecure: bool = False,
         weight: int = 100,
         region: str = "",
@@ -100,6 +105,8 @@ class TunnelAgent:
         self._host_id = check_id("host id", host_id)
         self._identity = identity
         self._token = token
+        self._cluster = cluster
+        self._on_serving = on_serving
         self._boot_file = boot_file
         self._boot = self._sequence = self._version = self._turn = 0
         served = check_app_ids(apps)
@@ -239,6 +246,9 @@ class TunnelAgent:
         tunnel = None
         try:
             greeting = await connection.greet(url)
+            if self._cluster not in (None, greeting.cluster):
+                detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
+                raise TunnelRefused(403, OpeningFault.WRONG_CLUSTER, detail, 0.0)
             if common:
                 self._plan.met(greeting.place)
                 self._tell_unmet()
@@ -250,6 +260,10 @@ class TunnelAgent:
             tunnel = TunnelConnection(self, greeting.place, version, self._flush_queue, loop)
             self._add(tunnel)
             tunnel.begin(transport, data)
+            ready = self._description.ready and version == self._version
+            if ready and (on_serving := self._on_serving) is not None:
+                self._on_serving = None
+                on_serving(connection.app_url)
             return True
         finally:
             if tunnel is None:

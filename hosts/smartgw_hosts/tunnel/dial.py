@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import re
 import ssl
 from typing import Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
@@ -21,6 +22,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.fields import field_pairs
 from smartgw_hosts.tunnel.opening import (
+    APP_URL_HEADER,
     PATH,
     PROTOCOL,
     REMEDIES,
@@ -32,6 +34,7 @@ from smartgw_hosts.tunnel.opening import (
 _BOUNDS: Final = Bounds(head=16_384)
 _BODY_BYTES: Final = 65_536
 _NAMES: Final = FieldNames(lambda _: PASS)
+_APP_URL: Final = re.compile(rb"https?://[\w.:-]{1,260}/")
 _LONGEST_WAIT: Final = 60
 _LOOPBACK: Final = ("127.", "::1")
 
@@ -56,6 +59,8 @@ class GatewayConnection(asyncio.Protocol):
     """A connection to a gateway, until it becomes a tunnel."""
 
     transport: asyncio.Transport
+    app_url = ""
+    """The URL of the host's app, if the gateway sent one when it accepted the tunnel."""
 
     def __init__(self) -> None:
         self._data = b""
@@ -96,6 +101,9 @@ class GatewayConnection(asyncio.Protocol):
         response, body = await self.ask(head + message)
         if response.status != 101 or PROTOCOL not in response.upgrade:
             raise _refusal(response, body)
+        for name, value in field_pairs(response.lines):
+            if name == APP_URL_HEADER and _APP_URL.fullmatch(value):
+                self.app_url = value.decode()
         return self.transport, self._data
 
     async def ask(self, request: bytes, *, bodiless: bool = False) -> tuple[ResponseHead, bytes]:

@@ -53,6 +53,14 @@ class TunnelTrust:
         enrolment = (self.enrolments or {}).get(opening.claims.host_id)
         return enrolment is not None and enrolment.key == opening.description.key
 
+    def invites(self, opening: TunnelOpening, wall: float) -> bool:
+        """Return whether an opening has a token that can enroll its host. `wall`: Unix seconds."""
+        try:
+            _valid_token(opening, self, wall)
+        except OpeningRefused:
+            return False
+        return True
+
 
 @dataclass(frozen=True, slots=True)
 class Admission:
@@ -147,7 +155,7 @@ def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> Enr
     if not opening.claims.host_id.startswith(token.prefix):
         raise not_enrolled()
     if token.is_over(wall):
-        raise OpeningRefused(OpeningFault.TOKEN_OVER, "the enrolment token is used up or too old")
+        raise token_over()
     if not trust.can_store:
         detail = "the enrolment cannot be stored now"
         raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail)
@@ -157,3 +165,8 @@ def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> Enr
 def not_enrolled() -> OpeningRefused:
     """Return the one answer for unknown hosts, other keys and unknown tokens."""
     return OpeningRefused(OpeningFault.NOT_ENROLLED, "no such host is enrolled with this key")
+
+
+def token_over() -> OpeningRefused:
+    """Return the answer for a token that has expired or has no uses left."""
+    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrolment token is used up or too old")

@@ -24,6 +24,8 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 PATH: Final = b"/.well-known/smartgw/tunnel"
 """The target of both requests."""
+APP_URL_HEADER: Final = b"smartgw-app-url"
+"""The header of the 101 response that tells a host the URL of its app."""
 PROTOCOL: Final = b"smartgw-tunnel/1"
 """The protocol that the second one upgrades to."""
 MESSAGE_BYTES: Final = 8_192

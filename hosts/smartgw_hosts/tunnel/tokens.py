@@ -27,7 +27,7 @@ class EnrolmentToken:
     Attributes:
         digest: SHA-256 of the secret, as hex digits.
         apps: the apps that hosts may serve, with `*` as in enrolments.
-        uses: the number of hosts that it may enrol.
+        uses: the number of hosts that it may have enrolled at the same time.
         expires: Unix seconds.
         prefix: the beginning that the ids of these hosts must have.
         hosts: the ids and keys that it has enrolled. They stay enrolled after its end.
@@ -57,7 +57,7 @@ class EnrolmentToken:
         return replace(self, hosts=(*self.hosts, (host_id, key)))
 
     def end(self, host_ids: Container[str]) -> "EnrolmentToken":
-        """Return the token without the enrolments of these hosts. Their uses stay used."""
+        """Return the token without the enrolments of these hosts. Their uses become free."""
         left = tuple(one for one in self.hosts if one[0] not in host_ids)
         return replace(self, hosts=left, ended=self.ended + len(self.hosts) - len(left))
 
@@ -67,7 +67,7 @@ class EnrolmentToken:
 
     def is_over(self, wall: float) -> bool:
         """Return whether the token enrols nobody any more. `wall`: Unix seconds."""
-        return len(self.hosts) + self.ended >= self.uses or self.expires <= wall
+        return len(self.hosts) >= self.uses or self.expires <= wall
 
 
 def digest_of(secret: str) -> str:
@@ -97,6 +97,7 @@ class JoinString:
         token: as hosts send it.
         apps: the apps that the host serves, unless it is told others.
         prefix: the beginning of the host's id.
+        cluster: the cluster that the token belongs to, or "" if the string does not say.
     """
 
     url: str
@@ -104,6 +105,7 @@ class JoinString:
     token: str
     apps: tuple[str, ...]
     prefix: str = ""
+    cluster: str = ""
 
     def encode(self) -> str:
         """Return the string."""
@@ -113,6 +115,7 @@ class JoinString:
             "token": self.token,
             "apps": self.apps,
             "prefix": self.prefix,
+            "cluster": self.cluster,
         }
         return _PREFIX + encode64(json.dumps(members, separators=(",", ":")).encode())
 
@@ -123,6 +126,7 @@ def read_join(text: str) -> JoinString:
         members = parse_object(decode64(text.strip().removeprefix(_PREFIX)))
         url, pin, token = (members[name] for name in ("url", "pin", "token"))
         apps, prefix = members["apps"], members["prefix"]
+        cluster = members.get("cluster")
         if not (isinstance(url, str) and isinstance(token, str) and isinstance(apps, list)):
             raise ValueError
         return JoinString(
@@ -131,6 +135,7 @@ def read_join(text: str) -> JoinString:
             token,
             tuple(map(check_app_id, apps)),
             check_id("prefix", prefix) if prefix else "",
+            check_id("cluster id", cluster) if cluster else "",
         )
     except (KeyError, ValueError):
         pass

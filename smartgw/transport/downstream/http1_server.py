@@ -497,11 +497,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """What the client has sent behind its present request."""
         return self._buffer
 
-    def give_away(self, protocol: asyncio.Protocol, upgrade: bytes) -> asyncio.Transport:
-        """Answer 101, and pass the transport to `protocol`. It is no client's connection then."""
+    def give_away(
+        self, protocol: asyncio.Protocol, upgrade: bytes, headers: bytes
+    ) -> asyncio.Transport:
+        """Answer 101, and pass the transport to `protocol`. It is no client's connection then.
+
+        `headers` holds additional header lines, each with its line ending.
+        """
         self.transport.write(
             b"HTTP/1.1 101 Switching Protocols\r\n"
-            b"Connection: Upgrade\r\nUpgrade: %b\r\n\r\n" % upgrade
+            b"Connection: Upgrade\r\nUpgrade: %b\r\n%b\r\n" % (upgrade, headers)
         )
         self.exchange = None
         self._closing = True

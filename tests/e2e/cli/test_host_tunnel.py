@@ -1,17 +1,23 @@
 """13: `smartgw host --tunnel` serves an app without an open port, on an install without a bus."""
 
+import asyncio
 import json
 import os
 import re
+import socket
 import subprocess
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from smartgw.cli import main
+from smartgw.cli.join import label_of
 from smartgw_hosts import keyfile
+from smartgw_hosts.tunnel.agent import TunnelAgent
+from smartgw_hosts.tunnel.tokens import read_join
 from tests.support.cli.host import host
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 from tests.support.servers import Nats
@@ -114,6 +120,86 @@ def test_one_string_is_a_whole_host(
         wait_until(lambda: place.serves(hostname))
         assert main(["enrol", made["token_id"], "--token", "--remove", *at]) == 0
         wait_until(lambda: not place.serves(hostname))
+
+
+def smartgw(place: Place, capsys: pytest.CaptureFixture[str], *argv: str) -> str:
+    """Run a command against the gateway, and return its output."""
+    assert main([*argv, "--endpoint", f"127.0.0.1:{place.gateway.internal_port}"]) == 0
+    return capsys.readouterr().out
+
+
+def join_string(place: Place, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+    return str(json.loads(smartgw(place, capsys, "enrol", "--token", *options, "--json"))["join"])
+
+
+def test_a_joining_host_registers_its_app_and_prints_the_url(
+    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5: the host is listed under its machine's name, and a new string finds the same host."""
+    for _ in range(2):
+        argv = (place.app.address, "--join", join_string(place, capsys, "--app", "printed"))
+        with host(*argv, stdout=subprocess.PIPE, XDG_STATE_HOME=str(tmp_path)) as process:
+            assert process.stdout is not None
+            url = f"http://printed.{BASE_DOMAIN}:{place.gateway.public[1]}/"
+            assert process.stdout.readline() == f"{url}\n"
+            wait_until(lambda: place.serves(f"printed.{BASE_DOMAIN}"))
+    status, body = place.gateway.internal("/api/v3/apps/printed")
+    assert status == 200
+    assert json.loads(body)["limit"] is None
+    tokens = json.loads(smartgw(place, capsys, "enrol", "--json"))["tokens"]
+    (host_id,) = (one for token in tokens if token["apps"] == ["printed"] for one in token["hosts"])
+    assert host_id.startswith(label_of(socket.gethostname().partition(".")[0]))
+    assert host_id in smartgw(place, capsys, "enrol")
+
+
+def test_a_host_never_joins_another_cluster_than_it_was_given(
+    place: Place, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5: every way to mix up two clusters ends in an error that says so."""
+    endpoint = ("--endpoint", f"127.0.0.1:{place.gateway.internal_port}")
+    assert main(["enrol", "--token", "--app", "a", "--cluster", "north", *endpoint]) == 1
+    assert "--url" in capsys.readouterr().err
+    assert "north" not in smartgw(place, capsys, "enrol")
+    argv = ["host", place.app.address, "--key", str(tmp_path / "a.seed"), "--check", "--join"]
+    with pytest.raises(SystemExit):
+        main([*argv, join_string(place, capsys, "--app", "a"), "--cluster", "north"])
+    assert "the join string is for cluster" in " ".join(capsys.readouterr().err.split())
+    misled = join_string(place, capsys, "--app", "a", "--cluster", "north", "--url", place.url)
+    assert main([*argv, misled, "--pin", place.pin]) == 1
+    assert "wrong_cluster" in capsys.readouterr().out
+
+
+def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
+    place: Place, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """13.5, 13.12: they start together and share one address."""
+    joining = read_join(join_string(place, capsys, "--app", "fleet", "--uses", "100"))
+
+    def rejections() -> list[bytes]:
+        lines = place.gateway.internal("/metrics")[1].splitlines()
+        return [line for line in lines if line.startswith(b"smartgw_openings_refused_total")]
+
+    async def join_all() -> None:
+        agents = [
+            TunnelAgent(
+                gateways=[joining.url],
+                to=("127.0.0.1", place.app.port),
+                apps=joining.apps,
+                host_id=f"fleet-{number}",
+                identity=identity_of(f"fleet-{number}"),
+                pin=joining.pin,
+                token=joining.token,
+            )
+            for number in range(100)
+        ]
+        async with AsyncExitStack() as stack:
+            await asyncio.gather(*map(stack.enter_async_context, agents))
+            await asyncio.to_thread(wait_until, lambda: all(one.tunnels >= 2 for one in agents))
+
+    before = rejections()
+    assert before
+    asyncio.run(join_all())
+    assert rejections() == before
 
 
 @pytest.mark.needs("node")

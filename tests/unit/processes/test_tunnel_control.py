@@ -1,6 +1,7 @@
 """What a gateway decides about hosts that dial it, without a connection (contract 13.5, 13.6)."""
 
 import asyncio
+import json
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,6 +13,7 @@ from smartgw.admission.verified_hosts import HostClaim
 from smartgw.config.fields import Settings
 from smartgw.problems.report import GatewayReport
 from smartgw.processes import tunnel_control
+from smartgw.processes.joining import app_url
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.processes.verifier import HostVerifier
 from smartgw.routing.clusters import ClusterView, Mode
@@ -26,6 +28,7 @@ from smartgw.routing.tunnels import (
 from smartgw.state.records import register
 from smartgw.state.state import DiscoveryState
 from smartgw.wiring import pool_settings
+from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
@@ -156,7 +159,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
 
 
 async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """13.5: some time after the last tunnel to any gateway. Its use of the token stays used."""
+    """13.5: some time after the last tunnel to any gateway. Its use of the token becomes free."""
     monkeypatch.setattr(tunnel_control, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(tunnel_control, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(tunnel_control, "LOOK_SECONDS", 0.01)
@@ -186,7 +189,8 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
     gateway.hears_all = True
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
-    assert await gateway.open("another", "join-1.secret") is OpeningFault.TOKEN_OVER
+    assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)
+    assert await gateway.open("b", "join-1.secret", host_id="b") is OpeningFault.TOKEN_OVER
     await gateway.tunnels.stop()
 
 
@@ -234,3 +238,111 @@ async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
     assert await gateway.open() is OpeningFault.TOO_MANY
     assert isinstance(await gateway.open(host_id="neighbor"), AdmittedTunnel)
     await gateway.tunnels.stop()
+
+
+async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gateway:
+    """Return a gateway that accepts the token `join-1.secret` for all apps."""
+    gateway = Gateway(folder, "enrolment")
+    token = EnrolmentToken(
+        token_id="join-1",
+        digest=digest_of("secret"),
+        apps=("shop", "*"),
+        uses=uses,
+        expires=time.time() + 600,
+        cluster=CLUSTER,
+        ephemeral=ephemeral,
+    )
+    await gateway.durable.write(token)
+    gateway.tunnels.follow(gateway.durable.desired)
+    return gateway
+
+
+async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTunnel | OpeningFault:
+    return await gateway.open(name, "join-1.secret", hash(name), host_id=name, app_id=app_id)
+
+
+async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
+    """13.5: write conflicts reject nobody, and a host's second tunnel takes no second use."""
+    first = await with_token(tmp_path / "a", uses=100)
+    second = Gateway(tmp_path / "b", "enrolment")
+    second.durable = first.durable
+    second.tunnels.follow(first.durable.desired)
+    names = [f"h{number}" for number in range(104)]
+    answers = await asyncio.gather(*(join(one, name) for name in names for one in (first, second)))
+    assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
+    assert answers.count(OpeningFault.TOKEN_OVER) == 8
+    (token,) = first.durable.desired.all_of(EnrolmentToken)
+    assert len(token.hosts) == 100
+    assert first.durable.writes < 10
+    await first.tunnels.stop()
+    await second.tunnels.stop()
+
+
+async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
+    """13.5: a token never gives an id another key, not even within one batch."""
+    gateway = await with_token(tmp_path, uses=5)
+    answers = await asyncio.gather(
+        join(gateway, "other"), *(gateway.open(key, "join-1.secret") for key in "ab")
+    )
+    assert isinstance(answers[1], AdmittedTunnel)
+    assert answers[2] is OpeningFault.NOT_ENROLLED
+    await gateway.tunnels.stop()
+
+
+async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> None:
+    """13.12: an unavailable state is not the host's failure."""
+    gateway = await with_token(tmp_path, uses=1)
+    gateway.durable.away = True
+    for _ in range(70):
+        assert await join(gateway, "h1") is OpeningFault.STATE_UNAVAILABLE
+    gateway.durable.away = False
+    guesses = [await gateway.open(token="join-1.guess") for _ in range(11)]
+    assert guesses == [OpeningFault.NOT_ENROLLED] * 10 + [OpeningFault.TOO_MANY]
+    assert isinstance(await join(gateway, "h1"), AdmittedTunnel)
+    await gateway.tunnels.stop()
+
+
+async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> None:
+    """13.5: another tenant keeps its app and its label."""
+    gateway = await with_token(tmp_path, uses=5)
+    theirs = register(app_id="bank", label="money", tenant="acme")
+    await gateway.durable.write(theirs)
+    for app_id in ("bank", "money", "shop"):
+        assert isinstance(await join(gateway, app_id, app_id), AdmittedTunnel)
+    desired = gateway.durable.desired
+    assert desired.app("bank") == theirs
+    assert desired.app("money") is None
+    assert desired.app("shop") == register(app_id="shop")
+    assert app_url("shop", desired, gateway.settings) == "http://shop.a.test:8080/"
+    assert app_url("money", desired, gateway.settings) == ""
+    await gateway.tunnels.stop()
+
+
+async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_path: Path) -> None:
+    """13.5: neither a pattern of an ephemeral token, nor any app with `apps = "registered"`."""
+    gateway = await with_token(tmp_path, uses=5, ephemeral=True)
+    assert isinstance(await join(gateway, "h1", "blog"), AdmittedTunnel)
+    gateway.settings = gateway.settings.model_copy(update={"apps": "registered"})
+    assert isinstance(await join(gateway, "h2", "shop"), AdmittedTunnel)
+    assert gateway.durable.desired.app("blog") is None
+    assert gateway.durable.desired.app("shop") is None
+    await gateway.tunnels.stop()
+
+
+def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -> None:
+    """13.5: the address and the pin come from the directory, and are never this gateway's."""
+    keys = [identity_of(name).public_key.text for name in "abcde"]
+    clusters = [
+        {"id": "north", "gateways": ["https://north.test:8443"], "keys": keys[:1]},
+        {"id": "near", "gateways": ["http://127.0.0.1:8081"], "keys": keys[1:2]},
+        {"id": "plain", "gateways": ["http://10.0.0.1:8080"], "keys": keys[2:3]},
+        {"id": "rotating", "gateways": ["https://rotating.test:8443"], "keys": keys[3:]},
+    ]
+    listed = [{**cluster, "state": "active"} for cluster in clusters]
+    directory = parse(json.dumps({"clusters": listed}).encode(), by_hand=True)
+    gateway = Gateway(tmp_path, "enrolment")
+    gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
+    assert gateway.tunnels.address_of("north") == ("https://north.test:8443", keys[0])
+    assert gateway.tunnels.address_of("near") == ("http://127.0.0.1:8081", None)
+    for cluster_id in ("plain", "rotating", "unknown"):
+        assert gateway.tunnels.address_of(cluster_id) == (None, None)
