@@ -7,6 +7,7 @@ makes no connections.
 import argparse
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -163,13 +164,28 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     yield from _beside("apps", [f"<label>.{domain}" for domain in settings.base_domains])
     if settings.hostnames:
         yield from _beside("api", settings.hostnames)
-    internal = f"internal {settings.listen.internal}"
-    yield from _beside("listens", [*settings.listen.http, internal])
+    listen = settings.listen
+    listeners = [
+        *listen.http,
+        *(f"https {address}" for address in listen.https),
+        *(f"edge {address}" for address in listen.edge),
+        *(f"trusted {address}" for address in listen.trusted),
+        *([f"links {listen.links}"] if listen.links else []),
+        *(f"dns {address}" for address in settings.dns.listen),
+        f"internal {listen.internal}",
+    ]
+    yield from _beside("listens", listeners)
     for address in settings.listen.trusted:
         if split_host_port(address)[0] in ANY_ADDRESS:
             text = f"listen.trusted is on every address: whoever reaches {address} is trusted"
             yield from _beside("WARNING", [text])
     yield from _beside("bus", settings.bus.servers)
+    if settings.store.servers:
+        yield from _beside("store", map(_without_credentials, settings.store.servers))
+    if settings.certs.authorities:
+        yield from _beside("acme", settings.certs.authorities)
+    if settings.certs.files:
+        yield from _beside("certs", [files.certificate for files in settings.certs.files])
     yield from _beside("hosts in", settings.host_networks)
     if settings.trust.mode == "first-use":
         yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"
@@ -178,6 +194,10 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     else:
         yield f"  trust      {settings.trust.file}: {hosts} enrolled for this cluster"
     yield f"  access log {settings.log.access}"
+
+
+def _without_credentials(url: str) -> str:
+    return re.sub(r"(?<=://).*@", "", url)
 
 
 def _beside(name: str, values: Iterable[object]) -> Iterator[str]:

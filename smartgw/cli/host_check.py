@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from smartgw.cli import CommandError, join
@@ -24,6 +25,7 @@ from smartgw.cli.layout import beside, folded, width
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import BusAway
+from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.challenge_watch import FIRST_SECONDS
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
@@ -132,6 +134,8 @@ class _Check:
         args, bus = self._args, ", ".join(_without_user(url) for url in self._args.bus)
         if not await _until(lambda: agent.bus_connected, BUS_SECONDS):
             remedy = "start the bus, or name another: --bus, --bus-nkey, --bus-ca"
+            if "authorization violation" in agent.bus.fault.lower():
+                remedy = _authorization_fix(args.bus_nkey)
             yield CheckResult("bus", agent.bus.fault or f"{bus} does not answer", remedy)
             return
         yield CheckResult("bus", f"connected: {bus}")
@@ -334,6 +338,16 @@ def _has_host(gateway: ApiEndpoint, app: str) -> bool:
             hosts = answer.body["hosts"]
             return any(host["state"] == "healthy" and app in host["apps"] for host in hosts)
     return False
+
+
+def _authorization_fix(seed_file: Path | None) -> str:
+    """Return what to do when NATS rejects the host's credentials."""
+    if seed_file is None:
+        return "NATS requires valid credentials: pass the host's NKey seed with --bus-nkey FILE"
+    return (
+        f"add this host's public NKey {user_key(seed_file)} to the users in nats.conf on every "
+        "NATS server, then reload the servers"
+    )
 
 
 def _without_user(url: str) -> str:

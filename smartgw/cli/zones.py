@@ -363,7 +363,8 @@ def _lines(changes: Iterable[Mapping[str, Any]], *, messages: bool = False) -> I
         before, after = change["before"], change["after"]
         gone = [line for line in _shown(before) if line not in _shown(after)]
         new = [line for line in _shown(after) if line not in _shown(before)]
-        yield from (f"  - {line}" for line in gone)
+        # A name outside all zones had no records, and "- REFUSED" would read as a failure.
+        yield from (f"  - {line}" for line in gone if line != "REFUSED")
         yield from (f"  + {line}" for line in new)
 
 

@@ -247,7 +247,8 @@ class HostWatch:
                 "why": ", ".join(reasons),
                 "next": "start the app; the host itself runs."
                 if reason == "app_unreachable"
-                else "systemctl status 'smartgw-host@*'",
+                else "check that smartgw host is running. With systemd: "
+                "systemctl status 'smartgw-host@*'",
             }
             yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, apps=apps)
 
@@ -272,14 +273,15 @@ class HostWatch:
             "cluster": self._cluster,
             "why": f"the last one was {last.host_id}{f' at {address}' if address else ''}",
             "effect": effect,
-            "next": f"On {machine}: systemctl start smartgw-host@{last.host_id}",
+            "next": f"On {machine}: start smartgw host again. With systemd: "
+            f"systemctl start smartgw-host@{last.host_id}",
         }
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, Subject(kind, name), severity)
 
     def _never_served(self, apps: Sequence[str], *, peers: bool) -> PartFault:
-        """Return the fault of apps of this cluster that no host has joined."""
+        """Return the fault of apps of this cluster that have never had a healthy host."""
         facts = {
             "app": named(apps),
             "cluster": self._cluster,
@@ -287,6 +289,16 @@ class HostWatch:
             "effect": _without_host(named(apps), True, peers),
             "next": f"Start a host in {self._cluster}. If one runs, add --check to its command.",
         }
+        wanted = set(apps)
+        waiting = [
+            record
+            for record in self._sick.values()
+            if record.reason == "app_unreachable" and not wanted.isdisjoint(record.apps)
+        ]
+        if waiting:
+            hosts = _names(waiting)
+            facts["why"] = f"{hosts} joined, but cannot reach the app"
+            facts["next"] = f"Start the app. If it is running, the log of {hosts} has the reason."
         subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, subject)
 

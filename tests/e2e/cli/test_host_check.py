@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from smartgw import cli
+from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.protocol import enrolment
 from tests.support.gateway import Cluster, seed_file, wait_until
 from tests.support.programs import SMARTGW, Program
@@ -95,6 +96,23 @@ def test_the_first_that_fails_has_a_remedy(
     code, steps, text = check(capsys, [*given.argv(), "--http2"])
     assert (code, steps) == (1, ["app"])
     assert "does not answer by HTTP/2" in text
+
+
+def test_a_rejected_nkey_is_printed(
+    given: Given, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """17.31: NATS is running, so the fix is to add the key to its configuration."""
+    other = user_key(tmp_path / "other.nk")
+    seed = tmp_path / "host.nk"
+    public = user_key(seed)
+    nats = Nats(f"authorization {{ users = [{{ nkey: {other} }}] }}").start()
+    try:
+        code, steps, text = check(capsys, [*given.argv(bus=nats.url), "--bus-nkey", str(seed)])
+    finally:
+        nats.stop()
+    assert (code, steps[-1]) == (1, "bus")
+    assert public in text
+    assert seed.read_text().strip() not in text
 
 
 def test_an_app_without_tls_at_https(given: Given, capsys: pytest.CaptureFixture[str]) -> None:

@@ -138,7 +138,7 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
     """13.5: the host is listed under its machine's name, and a new string finds the same host."""
     for _ in range(2):
         argv = (place.app.address, "--join", join_string(place, capsys, "--app", "printed"))
-        with host(*argv, stdout=subprocess.PIPE, XDG_STATE_HOME=str(tmp_path)) as process:
+        with host(*argv, XDG_STATE_HOME=str(tmp_path)) as process:
             assert process.stdout is not None
             url = f"http://printed.{BASE_DOMAIN}:{place.gateway.public[1]}/"
             assert process.stdout.readline() == f"{url}\n"

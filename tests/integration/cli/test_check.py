@@ -37,6 +37,26 @@ def test_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "1 enrolled for this cluster" in out
 
 
+def test_the_summary_has_every_listener_and_service(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """12.4: HTTPS, peer connections, DNS and Redis are shown too."""
+    keyfile.generate(file.parent / "cluster.seed")
+    file.write_text(
+        GOOD + '[listen]\nhttps = ["0.0.0.0:443"]\nlinks = "0.0.0.0:8443"\n'
+        '[identity]\nseed_file = "cluster.seed"\n'
+        '[dns]\nlisten = ["127.0.0.1:53"]\n'
+        '[store]\nservers = ["valkey://10.0.0.5:6379"]\n'
+        '[vault]\nkey_file = "cluster.seed"\n'
+        '[certs]\nauthorities = ["letsencrypt"]\n'
+    )
+    assert cli.main(["check", "--config", str(file)]) == 0
+    out = capsys.readouterr().out
+    for shown in ("https 0.0.0.0:443", "links 0.0.0.0:8443", "dns 127.0.0.1:53", "10.0.0.5:6379"):
+        assert shown in out
+    assert "letsencrypt" in out
+
+
 def test_first_use_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """1.4: trust on first use warns loudly."""
     file.write_text(GOOD.replace('file = "hosts.toml"', 'mode = "first-use"'))

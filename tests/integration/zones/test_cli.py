@@ -35,6 +35,7 @@ async def test_a_zone_is_made_filled_shown_and_deleted(run: Run) -> None:
     assert code == 0
     assert out.startswith("example.com. is at serial ")
     assert "  + example.com. 3600 NS ns1.example.net.\n" in out
+    assert "REFUSED" not in out
     code, out, _ = await run("zones", "set", "example.com", "*", "A", "192.0.2.1", "192.0.2.2")
     assert code == 0
     assert out.splitlines()[1:] == [

@@ -10,16 +10,14 @@ BARE = ("pydantic", "aiohttp", "uvloop", "idna", "redis", "acme", "dns")
 
 
 @contextmanager
-def host(
-    *argv: str, stdout: int | None = None, **environment: str
-) -> Iterator[subprocess.Popen[str]]:
+def host(*argv: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
     """The command on a bare install, in a process of its own."""
     blocked = "".join(f"sys.modules[{name!r}] = None; " for name in BARE)
     program = f"import sys; {blocked}from smartgw.__main__ import main; sys.exit(main())"
     process = subprocess.Popen(
         [sys.executable, "-c", program, "host", *argv],
         env={**os.environ, **environment},
-        stdout=stdout,
+        stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
     )

@@ -84,7 +84,10 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
     (problem,) = problems(watch, 10.0 + RESTART_SECONDS)
     last = "No host of east serves shop: the last one was h0 at 10.0.0.6:9000."
     assert problem.message == last
-    assert problem.next == "On 10.0.0.6: systemctl start smartgw-host@h0"
+    assert (
+        problem.next
+        == "On 10.0.0.6: start smartgw host again. With systemd: systemctl start smartgw-host@h0"
+    )
     assert problem.effect.endswith("If that is intended: smartgw apps retire shop")
     watch.follow([], ["h0"], 320.0)
     (problem,) = problems(watch, 320.0)
@@ -96,9 +99,17 @@ def test_an_app_without_hosts_is_down_until_it_has_one() -> None:
 @pytest.mark.parametrize(
     ("reason", "following"),
     [
-        ("left", "On its machine: systemctl start smartgw-host@h0"),
+        (
+            "left",
+            "On its machine: start smartgw host again. With systemd: "
+            "systemctl start smartgw-host@h0",
+        ),
         ("app_unreachable", "On their machines: start the app; the host itself runs."),
-        ("tunnels_lost", "On their machines: systemctl status 'smartgw-host@*'"),
+        (
+            "tunnels_lost",
+            "On their machines: check that smartgw host is running. With systemd: "
+            "systemctl status 'smartgw-host@*'",
+        ),
     ],
 )
 def test_nobody_is_sent_to_the_gateway_that_a_host_dials(reason: str, following: str) -> None:
@@ -133,6 +144,10 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
         "critical No host of east serves shop: none has joined this cluster, the owner."
     ]
     assert told(RESTART_SECONDS, owner=False) == []
+    watch.follow([replace(host("h0", "app_unreachable"), verified_at=None)], [], RESTART_SECONDS)
+    assert told(RESTART_SECONDS) == [
+        "critical No host of east serves shop: h0 joined, but cannot reach the app."
+    ]
     watch.follow([host("h0")], [], RESTART_SECONDS)
     assert told(RESTART_SECONDS) == []
 
