@@ -577,20 +577,22 @@ def proxy_status(reason: Reason, detail: str) -> bytes:
     return value
 
 
-_SHED = b'{"error": {"status": 503, "reason": "overloaded"}}\n'
+_SHED = b'{"error": {"status": 503, "reason": "overloaded", "detail": "%b"}}\n'
 
 
-def shed(limits: list[bytes]) -> tuple[int, list[bytes], bytes]:
+def shed(limits: list[bytes], detail: str) -> tuple[int, list[bytes], bytes]:
     """Return the response for a connection above the limit: status, field lines and body.
 
-    `limits` holds the rate limit fields (contract 6.2).
+    `limits` holds the rate limit fields (contract 6.2). `detail` names the limit, and must need no
+    escaping in JSON.
     """
+    payload = _SHED % detail.encode()
     lines = [
         b"Content-Type: application/json",
         b"Cache-Control: no-store",
-        b"Proxy-Status: smartgw; error=connection_limit_reached",
+        b"Proxy-Status: " + proxy_status(Reason.OVERLOADED, detail),
         b"Retry-After: 1",
         *limits,
-        b"Content-Length: %d" % len(_SHED),
+        b"Content-Length: %d" % len(payload),
     ]
-    return 503, lines, _SHED
+    return 503, lines, payload

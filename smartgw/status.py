@@ -209,6 +209,8 @@ _COUNTERS = {
 # The name of the label, and what is counted.
 _LABELLED = {
     "own_errors": ("reason", "Error responses of the gateway itself."),
+    "capacity_delayed": ("limit", "Requests that had to wait because of a capacity limit."),
+    "capacity_rejected": ("limit", "Requests and connections rejected by a capacity limit."),
     "limited": ("window", "Requests over the rate limit, by kind of window."),
     "store_faults": ("reason", "Failures of the store of the rate limits."),
     "handshakes_failed": ("reason", "Failed TLS handshakes of clients and peers."),

@@ -18,6 +18,7 @@ from smartgw.config.load import Settings
 from smartgw.nameserver import Nameserver
 from smartgw.problems import changes as changed
 from smartgw.problems.app_counts import AppCounts
+from smartgw.problems.capacity import CapacityWatch
 from smartgw.problems.changes import ChangeLog
 from smartgw.problems.counts import TrafficCounts
 from smartgw.problems.events import EventKind, EventLog, named
@@ -170,6 +171,7 @@ class ProblemWatch:
         self.apps = AppCounts(self._tenant_of)
         self._bus = None if make_bus is None else make_bus(self._on_bus)
         self.usage = UsageLedger(settings, self._bus)
+        self._capacity = CapacityWatch()
         self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
         self._figures = gateway.figures()
         self._book = ReportBook()
@@ -429,6 +431,7 @@ class ProblemWatch:
         yield from self.traffic.faults(now, limit_of, suspended)
         yield from self._shadowed(desired)
         yield from self._unreachable()
+        yield from self._capacity.faults(self._figures.counters, now)
         refused, lines = self._figures.refused, self._figures.log
         if forged := self._forged.rise(sum(refused.get(reason, 0) for reason in _FORGED), now):
             yield PartFault(ProblemId.FORGED_MESSAGES, {"count": forged})

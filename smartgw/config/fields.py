@@ -246,7 +246,8 @@ class UpstreamConfig(Section):
     connections_per_host: Count = Field(
         default=512,
         description="Maximum number of connections to one host, or to one gateway of another "
-        "cluster. Further requests wait. Apps that share the connections take turns.",
+        "cluster. Further requests wait. Apps that share the connections take turns. "
+        "WebSockets and other long-lived streams do not count.",
     )
     url_check: Seconds = Field(
         default=10.0,

@@ -55,7 +55,8 @@ class TunnelsConfig(Section):
     )
     streams: Count = Field(
         default=250,
-        description="Maximum number of concurrent requests on one tunnel. A host may allow fewer.",
+        description="Maximum number of concurrent requests on one tunnel. WebSockets and other "
+        "long-lived streams do not count. A host may allow fewer.",
     )
     openings: Limit = Field(
         default=60,

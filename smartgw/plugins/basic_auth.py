@@ -5,6 +5,7 @@ import binascii
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.plugins.passwords import MAX_BCRYPT_COST, decoy_hash, is_hash
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
@@ -78,6 +79,7 @@ class BasicAuthPlugin(Plugin):
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == BUSY:
+            exchange.reached = CapacityLimit.PASSWORD_CHECKS
             return PluginRefusal(Reason.OVERLOADED)
         if result is not True:
             return self._refusal

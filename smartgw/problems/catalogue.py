@@ -218,6 +218,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "Known keys stay in force. Tokens with newer keys are refused.",
         "Make the issuer's key set readable again.",
     ),
+    ProblemId.LIMIT_REACHED: _Text(
+        WARNING,
+        "{gateway} reached a limit in the last minute: {limits}.",
+        "Requests wait, or get 503.",
+        "{next}",
+    ),
     ProblemId.LIMITER_DOWN: _Text(
         CRITICAL,
         "The store of the rate limits is down: {why}.",

@@ -44,6 +44,7 @@ class ProblemId(StrEnum):
     HOSTS_LOST = "hosts_lost"
     HOSTS_RESTORED = "hosts_restored"
     ISSUER_DOWN = "issuer_down"
+    LIMIT_REACHED = "limit_reached"
     LIMITER_DOWN = "limiter_down"
     LOGS_DROPPED = "logs_dropped"
     NAMES_CONTESTED = "names_contested"

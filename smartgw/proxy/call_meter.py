@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.admission.budgets import Charged, identity_key
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.meter import Meter
 from smartgw.admission.shared_counters import BROKEN
 from smartgw.admission.sharing import holder_of
@@ -225,7 +226,7 @@ class CallMeter:
         if more <= 0:
             return None
         if not self._room.take(holder_of(exchange.client), more, exchange.tenant):
-            exchange.detail = "too many large calls are under way; send this one again"
+            exchange.reached = CapacityLimit.HELD_BYTES
             return Reason.OVERLOADED
         call.room += more
         return None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw import descriptors
 from smartgw.admission.budgets import METERED
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import FairShare, connection_limits, may_have_more
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.errors import Reason
@@ -298,6 +299,9 @@ class Filters:
         if reason is None:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
+        elif reason is Reason.OVERLOADED:
+            others = self._counters.in_flight - 1
+            exchange.reached = self._reached_limit(vhost, exchange.tenant, others)
         elif reason is Reason.NOT_READY:
             exchange.detail = "The app's record cannot be read by this version of the gateway."
         return reason
@@ -309,11 +313,16 @@ class Filters:
         """
         if vhost.policy.state is not _ACTIVE:
             return OFF[vhost.policy.state]
-        held = self._in_flight.usage(tenant, vhost.app_id)
-        if self._handler.shedding or not may_have_more(self._requests, others, held):
-            return Reason.OVERLOADED
+        return None if self._reached_limit(vhost, tenant, others) is None else Reason.OVERLOADED
+
+    def _reached_limit(self, vhost: VirtualHost, tenant: str, others: int) -> CapacityLimit | None:
+        """Return the limit that keeps an app from having one more request, or None."""
+        if self._handler.shedding:
+            return CapacityLimit.MEMORY
+        if not may_have_more(self._requests, others, self._in_flight.usage(tenant, vhost.app_id)):
+            return CapacityLimit.REQUESTS
         if tenant and not self._may_connect(tenant, others):
-            return Reason.OVERLOADED
+            return CapacityLimit.TENANT_CONNECTIONS
         return None
 
     def _may_connect(self, tenant: str, others: int) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.callers.credentials import SUBPROTOCOLS
 from smartgw.errors import Reason, shed
 from smartgw.field_names import without_names
@@ -160,10 +161,10 @@ class Proxy(ExchangeHandler):
         self.limits.note(exchange)
         self.refuse(exchange, reason, detail)
 
-    def shed(self, client: str) -> tuple[int, list[bytes], bytes]:
+    def shed(self, client: str, limit: CapacityLimit) -> tuple[int, list[bytes], bytes]:
         lines: list[bytes] = []
         self.limits.of_stranger(client).add_to(lines)
-        return shed(lines)
+        return shed(lines, limit.detail)
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
         exchange.received += len(payload)
@@ -441,6 +442,14 @@ class Proxy(ExchangeHandler):
         self.settle(exchange)
 
     def timed_out(self, exchange: Exchange, by_client: bool) -> None:
+        pool = exchange.link
+        if pool is not None and exchange.sent is Sent.NONE and not exchange.status:
+            exchange.reached = pool.reached_limit()
+            if exchange.reached is not None:
+                # The request never left our queue, so neither the app nor a peer is to blame.
+                self.router.end(exchange, None)
+                self.give_up(exchange, Reason.OVERLOADED)
+                return
         stalled = by_client and exchange.status
         ours = self.router.told(exchange, Reason.UPSTREAM_TIMEOUT)
         self.give_up(exchange, Reason.CLIENT_STALLED if stalled else ours)
@@ -465,10 +474,23 @@ class Proxy(ExchangeHandler):
                 lines = [*_PROBE_LINES, b"Content-Length: %d" % len(told)]
                 self._send_own(exchange, 200, lines, told, False)
                 return
+        if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
+            detail = self._name_limit(exchange, reason) or detail
         answer = answer_to(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
         self.answer(exchange, answer.status, lines, body, answer.close)
+
+    def _name_limit(self, exchange: Exchange, reason: Reason) -> str:
+        """Count the limit that rejects a request, and return the detail that names it (3.11)."""
+        limit = exchange.reached
+        if limit is None and reason is Reason.SATURATED and exchange.asked is None:
+            # A model catalog has found all hosts full, without choosing one.
+            limit = CapacityLimit.TUNNEL_STREAMS
+        if limit is None:
+            return exchange.detail  # the listener or another cluster has counted this one
+        self.counters.capacity_rejected[limit] += 1
+        return limit.detail
 
     def answer(
         self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, close: bool

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.admission.capacity import limit_named_in
 from smartgw.errors import Reason
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.call_meter import for_host
@@ -532,6 +533,10 @@ class Router:
         if call is not None and call.format is None:
             # The peer has charged a request that reached its host, so a retry is free.
             call.paid = call.paid or told.failed is None or told.sent != b"none"
+        if told.failed in (Reason.OVERLOADED, Reason.SATURATED) and exchange.failure is None:
+            limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
+            if limit is not None and course.attempt is not None:
+                exchange.detail = f"in cluster {course.attempt.cluster}, {limit.detail}"
         if told.other_epoch:
             self._counters.epochs_differed += 1
         if told.failed is None:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any, Final
 
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.forward_tokens import TokenFault, TokenKind
 from smartgw.routing.tunnels import TunnelEnd
@@ -13,6 +14,8 @@ from smartgw_hosts.tunnel.opening import OpeningFault
 
 NAMES: Final = (
     "attempts_failed",
+    "capacity_delayed",
+    "capacity_rejected",
     "connections",
     "connections_refused",
     "connections_total",
@@ -96,6 +99,7 @@ class Counters:
     Attributes:
         requests: by the first digit of the status, 0 without a response.
         refused: those of them that ended with an error of our own.
+        capacity_delayed, capacity_rejected: requests that a capacity limit queued or rejected.
         links_opened, links_accepted: connections to and from peers' gateways.
         marks, marks_refused: valid and refused forward tokens.
         forwards: attempts at peers.
@@ -116,6 +120,8 @@ class Counters:
         self.refused = [0] * 6
         self.duration = Histogram()
         self.own_errors = dict.fromkeys(Reason, 0)
+        self.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
+        self.capacity_rejected = dict.fromkeys(CapacityLimit, 0)
         self.in_flight = 0
         self.received = 0
         self.sent = 0

@@ -12,6 +12,7 @@ from typing import Final
 
 from smartgw.admission.budgets import identity_key
 from smartgw.admission.callers import caller_of
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.limit_fields import LimitFields
 from smartgw.callers.consumer import Consumer, ValidCredential
 from smartgw.calls.call import MeteredCall
@@ -268,6 +269,10 @@ class ConnectionPool(ABC):
     def done(self, exchange: "Exchange") -> None:
         """Release an exchange that has ended or moves to another pool."""
 
+    def reached_limit(self) -> CapacityLimit | None:
+        """Return the limit that keeps waiting requests from getting a stream, or None."""
+        return None
+
     def has_another(self, since: float) -> bool:
         """Return whether another endpoint of this pool has responded since `since`."""
         return False
@@ -303,7 +308,7 @@ class ExchangeHandler(ABC):
         """Refuse a malformed request. It replaces the call of `accept`."""
 
     @abstractmethod
-    def shed(self, client: str) -> tuple[int, list[bytes], bytes]:
+    def shed(self, client: str, limit: CapacityLimit) -> tuple[int, list[bytes], bytes]:
         """Return the response for a client above the connection limit: status, field lines and
         body.
         """
@@ -465,6 +470,7 @@ class Exchange:
         limits: the rate limit fields of the response (contract 6.2), None before the charge.
         wait: seconds until a refused request would be allowed.
         detail: the detail of an error response.
+        reached: the capacity limit of this gateway that has stopped the request, or None.
         trace: the spans of a request that is traced, else None.
         charged: time of the charge to the rate limit, by the clock that counts. 0: not charged.
         status: status of the response, 0 before it.
@@ -509,6 +515,7 @@ class Exchange:
         "pending",
         "pending_size",
         "preflight",
+        "reached",
         "reason",
         "received",
         "relay",
@@ -579,6 +586,7 @@ class Exchange:
         self.wait = 0
         self.charged = 0
         self.detail = ""
+        self.reached: CapacityLimit | None = None
         self.looks = 0
         self.tunnelled = 0
         self.next_filter = 0

@@ -208,6 +208,12 @@ def is_request_id(sent: bytes) -> bool:
     return 0 < len(sent) <= 64 and sent.translate(_REQUEST_ID) == sent
 
 
+def is_event_stream(head: ResponseHead) -> bool:
+    """Return whether a response is a stream of server-sent events."""
+    media_type = first_value(head.lines, b"content-type")
+    return media_type is not None and media_type.lower().startswith(b"text/event-stream")
+
+
 def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
     """Return the value of the first field with this lower-case name. Not for the hot path."""
     for line in lines:

@@ -18,7 +18,7 @@ from smartgw_hosts.sidecar.slots import ConnectionSlots
 from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.write_guard import WriteGuard
 
-CONNECTIONS: Final = 4096
+CONNECTIONS: Final = 50_000
 """Connections at once, fewer where the process may open few files: each may hold one to the app.
 One more is reset (slots.py says which)."""
 RESERVE_FILES: Final = 32

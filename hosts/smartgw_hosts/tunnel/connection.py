@@ -5,6 +5,7 @@ Each stream carries one request to the app.
 
 import asyncio
 import os
+import resource
 from collections.abc import Mapping
 from typing import Any, Final, Protocol, cast
 
@@ -28,14 +29,29 @@ from smartgw_hosts.sidecar.upstream import (
 from smartgw_hosts.tunnel.fields import accepts, field_pairs, request_head
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2Apps
 from smartgw_hosts.tunnel.places import PATH, PLACES_BYTES, read_places
-from smartgw_hosts.tunnel.windows import FIRST_WINDOW, GROWN, GrowingWindow, Windows
+from smartgw_hosts.tunnel.windows import (
+    FIRST_WINDOW,
+    MAX_STREAMS,
+    TUNNEL_WINDOW,
+    GrowingWindow,
+    Windows,
+)
 from smartgw_hosts.write_guard import WriteGuard
 
-STREAMS: Final = 250
-"""Requests at a time on a tunnel (contract 13.8)."""
+_MIN_STREAMS: Final = 250
+_RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 5.0
 _MAX_MISSED: Final = 3
 """PINGs in a row after which a silent tunnel ends."""
+
+
+def _stream_limit() -> int:
+    """Return how many streams a tunnel may carry at a time (contract 13.8).
+
+    Each stream may need a connection to the app, and a host has two tunnels to a gateway process.
+    """
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return max(_MIN_STREAMS, min(MAX_STREAMS, (files - _RESERVE_FILES) // 2))
 
 
 class TunnelOwner(Protocol):
@@ -70,9 +86,8 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        # Stalled requests hold their own windows only, however far others have grown.
-        windows = FIRST_WINDOW, STREAMS * FIRST_WINDOW + GROWN
-        super().__init__(flush_queue, loop, BOUNDS, STREAMS, windows, any_resets=True)
+        windows = FIRST_WINDOW, TUNNEL_WINDOW
+        super().__init__(flush_queue, loop, BOUNDS, _stream_limit(), windows, any_resets=True)
         self.place = place
         self.version = version
         self._missed = 0

@@ -6,6 +6,11 @@ FIRST_WINDOW: Final = 65_536
 LAST_WINDOW: Final = 4_194_304
 GROWN: Final = 67_108_864
 """Bytes by which the windows of all tunnels of a process may have grown together."""
+MAX_STREAMS: Final = 10_000
+"""Streams at a time on a tunnel, including WebSockets and event streams (contract 13.8)."""
+TUNNEL_WINDOW: Final = MAX_STREAMS * FIRST_WINDOW + GROWN
+"""The window of a whole tunnel. It has room for all streams, so that a stalled stream holds only
+its own window, however far others have grown."""
 _FACTOR: Final = 4
 """Growth in one round trip. TCP's own window doubles at first, and this one must not be smaller."""
 

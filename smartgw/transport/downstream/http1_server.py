@@ -117,7 +117,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if not listening.admit(self):
             # A few bytes into an empty socket buffer: they leave though the connection ends.
             self._closing = True
-            status, lines, body = self._handler.shed(self.client_address.peer)
+            limit = listening.refusing_limit(self.client_address)
+            status, lines, body = self._handler.shed(self.client_address.peer, limit)
             self.transport.write(_whole(status, [*lines, b"Connection: close"], body))
             self.transport.close()
 

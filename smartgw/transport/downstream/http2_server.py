@@ -171,7 +171,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             return
         # A WebSocket holds as much as a connection does, and is no request in flight.
         if request.upgrade and not listening.admit(stream):
-            handler.turn_away(exchange, Reason.OVERLOADED, "no more WebSockets may be open")
+            exchange.detail = listening.refusing_limit(self.client_address).detail
+            handler.turn_away(exchange, Reason.OVERLOADED, exchange.detail)
             return
         try:
             handler.accept(exchange)  # not by `run`, which costs more than a filter

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors, memory
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
 from smartgw.calls.room import BodyRoom
 from smartgw.problems.counts import add_up
@@ -103,6 +104,9 @@ class Listener(Timing):
         self._per_address = settings.limits.connections_per_address
         self._alone = settings.processes.workers == 1
         self._in_all, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
+        self._total_limit = CapacityLimit.CONNECTIONS
+        if self._in_all < settings.limits.connections:
+            self._total_limit = CapacityLimit.OPEN_FILES
         mib = settings.limits.memory_mib
         most = mib << 20 if mib is not None else memory.limit()
         self._pressure = Pressure(most)
@@ -142,6 +146,16 @@ class Listener(Timing):
         taken = len(self._open) + len(self.prefaces)
         return may_have_more(self._in_all, taken, held) and not self._pressure.high
 
+    def refusing_limit(self, address: ClientAddress | None = None) -> CapacityLimit:
+        """Return the limit for which a connection has just been refused."""
+        if self._pressure.high:
+            return CapacityLimit.MEMORY
+        if address is not None and not address.trusted:
+            held = self._by_holder.get(holder_of(address.peer), 0)
+            if held >= self._per_address:
+                return CapacityLimit.CONNECTIONS_PER_ADDRESS
+        return self._total_limit
+
     def admit(self, connection: ClientConnection) -> bool:
         """Count a new connection. Return False if it exceeds a limit."""
         counters = self.handler.counters
@@ -151,6 +165,7 @@ class Listener(Timing):
         fair = held < self._per_address and may_have_more(self._in_all, len(self._open), held)
         if not self.has_place() or not (fair or connection.client_address.trusted):
             counters.connections_refused += 1
+            counters.capacity_rejected[self.refusing_limit(connection.client_address)] += 1
             return False
         self._by_holder[holder] = held + 1
         self._open.add(connection)

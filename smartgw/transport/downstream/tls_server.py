@@ -44,6 +44,7 @@ class Handshakes:
         """Add a new connection. Another one may be closed for it."""
         if not self._listening.has_place():
             self._counters.connections_refused += 1
+            self._counters.capacity_rejected[self._listening.refusing_limit()] += 1
             connection.transport.abort()
             return
         if crowd := self._crowd(connection.holder):

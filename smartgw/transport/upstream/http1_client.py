@@ -107,6 +107,10 @@ class ConnectionOwner(ABC):
         """Handle a connection that closed during its first exchange."""
 
     @abstractmethod
+    def became_long_lived(self, connection: "UpstreamConnection") -> None:
+        """Handle a connection that now carries a WebSocket, or a response that stays open."""
+
+    @abstractmethod
     def count_relay(self, change: int) -> None:
         """Count a relay that has started (1) or ended (-1)."""
 
@@ -498,13 +502,18 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.reset()
 
     def expire(self, now: float) -> None:
-        """Close an idle connection, or check a host that is slow to respond (5.1)."""
+        """Close an idle connection, or check a host that is slow to respond (5.1).
+
+        A response that has begun and is still open by now counts as a long-lived stream (3.7).
+        """
         self.deadline = NEVER
         if self.state is _IDLE:
             self.close()
         elif self.unanswered is not None and self.owner is not None:
             self.deadline = self.owner.unanswered(self, now)
             self.deadlines.hasten(self)
+        elif self.head is not None and self.owner is not None:
+            self.owner.became_long_lived(self)
 
     # ---- reading an answer ----
 
@@ -564,6 +573,8 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         length = head.length
         if head.noted and ends_link(head.noted.get(headers.ANSWER, b"")):
             head.keep_alive = False
+        if length < 0 and self.owner is not None and headers.is_event_stream(head):
+            self.owner.became_long_lived(self)
         if length >= 0:
             left = length - (len(data) - start)
             if left <= 0:
@@ -678,6 +689,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         leftover, self._buffer = self._buffer, b""
         if self.owner is not None:
             self.owner.count_relay(1)
+            self.owner.became_long_lived(self)
         self._upgraded = self.app_id
         self._detach()
         return self.hand_over(protocol), leftover

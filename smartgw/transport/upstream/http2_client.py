@@ -88,6 +88,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     Attributes:
         flushes: how often frames were passed to the transport.
         heard: monotonic time of the last received data.
+        long_lived: the numbers of the streams that carry a WebSocket or a response that stays open.
         ready: the host has sent its SETTINGS. Before that it gets no requests.
         reports: the host may say that an answer is not its app's (3.7).
         speaks_grpc: the app may be a gRPC server, which gets calls of gRPC-Web translated.
@@ -105,6 +106,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "flushes",
         "handler",
         "heard",
+        "long_lived",
         "names",
         "opened",
         "ready",
@@ -140,6 +142,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.ready = self.reports = False
         self.speaks_grpc = True
         self.flushes = 0
+        self.long_lived: set[int] = set()
         self._owner = owner
         self._keep = opened.keep
         self._allowed = self._most = most
@@ -208,6 +211,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self.transport.close()
 
     def _lose_streams(self, reason: Reason, detail: str) -> None:
+        self.long_lived.clear()
         for stream in self._remove_streams():
             stream.lost(reason, detail)
 
@@ -221,9 +225,15 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self._look_after(now)
 
     def _look_after(self, now: float) -> None:
-        """Check the host if the oldest request has waited for long."""
+        """Check the host if the oldest request has waited for long.
+
+        Responses that have begun and are still open by then count as long-lived streams (3.7).
+        """
         seconds = self.deadlines.answer
         self.deadline = NEVER
+        for stream in list(self.streams.values()):
+            if stream.responding and stream.asked + seconds <= now + _NEARLY:
+                self.became_long_lived(stream)
         for stream in self.streams.values():
             exchange = stream.unanswered
             if exchange is not None:
@@ -274,6 +284,12 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.flush_soon()
         self.deadline = min(self.deadline, stream.asked + self.deadlines.answer)
         return number
+
+    def became_long_lived(self, stream: "ClientStream") -> None:
+        """Record that a stream carries a WebSocket, or a response that stays open."""
+        if self.has(stream) and stream.number not in self.long_lived:
+            self.long_lived.add(stream.number)
+            self._owner.has_room()
 
     def relay(self, change: int) -> None:
         """Count a relay that has started (1) or ended (-1)."""
@@ -330,6 +346,11 @@ class ClientStream(UpstreamStream):
     @property
     def unanswered(self) -> Exchange | None:
         return None if self._answered else self.exchange
+
+    @property
+    def responding(self) -> bool:
+        """Whether the response has begun and not ended."""
+        return self._answered and self.exchange is not None
 
     # ---- what the host gets ----
 
@@ -429,6 +450,8 @@ class ClientStream(UpstreamStream):
                 handler.run(exchange, handler.interim, head)
         else:
             self._answered = True
+            if head.length < 0 and not done and headers.is_event_stream(head):
+                client.became_long_lived(self)
             if self._web is not None:
                 self._answer_web(exchange, self._web, head, done)
                 return
@@ -493,6 +516,7 @@ class ClientStream(UpstreamStream):
 
     def closed(self, error: int) -> None:
         """Handle the end of the stream. If the exchange is not over, the host has aborted it."""
+        self._client.long_lived.discard(self.number)
         exchange = self.exchange
         if exchange is not None and error == REFUSED_STREAM and not self._answered:
             handler = self._client.handler
@@ -545,6 +569,7 @@ class ClientStream(UpstreamStream):
     def take_over(self, protocol: asyncio.Protocol) -> tuple[asyncio.Transport, bytes]:
         self._upgraded = self.app_id
         self._client.relay(1)
+        self._client.became_long_lived(self)
         self.exchange = None
         self._relay = protocol
         transport = StreamTransport(self._client, self._h2, self)

@@ -80,6 +80,10 @@ class Http2HostPool(HostPool):
         else:
             self._speak(connection)
 
+    def is_full(self) -> bool:
+        opening = self._endpoint.dialling or not all(client.ready for client in self._clients)
+        return not opening and super().is_full()
+
     def wants_one(self) -> bool:
         return not self._endpoint.dialling and super().wants_one()
 

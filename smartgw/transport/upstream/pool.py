@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import connection_limits
 from smartgw.errors import Reason
 from smartgw.routing.snapshot import HostEntry
@@ -71,6 +72,8 @@ class PoolEndpoint(ConnectionOwner):
     Attributes:
         pool: the pool that this endpoint belongs to.
         connections: all connections, including the `idle` ones.
+        long_lived: the connections that carry a WebSocket or another long-lived stream. They do not
+            count toward the limit of the pool, which is sized for short requests.
         dialling: the number of connections being opened for waiting requests.
         heard: monotonic time of the last response.
         retired: connections are closed after their exchange.
@@ -83,6 +86,7 @@ class PoolEndpoint(ConnectionOwner):
         "dialling",
         "heard",
         "idle",
+        "long_lived",
         "pool",
         "retired",
         "shares",
@@ -92,6 +96,7 @@ class PoolEndpoint(ConnectionOwner):
         self.pool = pool
         self.connections: set[UpstreamConnection] = set()
         self.idle: list[UpstreamConnection] = []
+        self.long_lived: set[UpstreamConnection] = set()
         self.dialling = 0
         self.heard = 0.0
         self.retired = False
@@ -101,7 +106,7 @@ class PoolEndpoint(ConnectionOwner):
     def take(self, exchange: Exchange, now: float) -> UpstreamConnection | None:
         """Return an idle connection for this exchange, or None."""
         idle = self.idle
-        crowded = 2 * (len(self.connections) - len(idle)) >= self.pool.limit
+        crowded = 2 * (self.pooled - len(idle)) >= self.pool.limit
         if crowded and not self.shares.may_have_one(exchange.tenant, exchange.app_id, self.free):
             return None
         while idle:
@@ -113,9 +118,14 @@ class PoolEndpoint(ConnectionOwner):
         return None
 
     @property
+    def pooled(self) -> int:
+        """The number of connections that count toward the limit of the pool."""
+        return len(self.connections) - len(self.long_lived)
+
+    @property
     def free(self) -> int:
         """The number of connections that are idle or may still be opened."""
-        return self.pool.limit - len(self.connections) + len(self.idle)
+        return self.pool.limit - self.pooled + len(self.idle)
 
     def next_waiting(self) -> Exchange | None:
         """Return the next request that may have a connection here, or None."""
@@ -128,7 +138,7 @@ class PoolEndpoint(ConnectionOwner):
 
     def has_room(self) -> bool:
         """Return whether another connection may be opened."""
-        return not self.retired and len(self.connections) + self.dialling < self.pool.limit
+        return not self.retired and self.pooled + self.dialling < self.pool.limit
 
     def is_wanted(self) -> bool:
         """Return whether another connection may be opened, and a request waits for it."""
@@ -149,6 +159,11 @@ class PoolEndpoint(ConnectionOwner):
         if self.retired:
             connection.close()
             return
+        if connection in self.long_lived:
+            if not self.has_room():
+                connection.close()  # another connection has taken its slot
+                return
+            self.long_lived.discard(connection)
         connection.deadline = connection.idle_since + connection.keep
         pool = self.pool
         if not self.idle:
@@ -159,8 +174,18 @@ class PoolEndpoint(ConnectionOwner):
         elif pool.pools.wanting:
             pool.pools.freed()
 
+    def became_long_lived(self, connection: UpstreamConnection) -> None:
+        pool = self.pool
+        if not pool.exempts_streams or connection not in self.connections:
+            return
+        self.long_lived.add(connection)
+        self.shares.take_back(connection)
+        if pool.waiting and (exchange := self.next_waiting()) is not None:
+            pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
+
     def lost(self, connection: UpstreamConnection) -> None:
         self.shares.take_back(connection)
+        self.long_lived.discard(connection)
         self.connections.discard(connection)
         if connection in self.idle:
             self.idle.remove(connection)
@@ -248,6 +273,11 @@ class ExchangePool(ConnectionPool):
         """The maximum number of connections to one endpoint."""
         return self.pools.limit
 
+    @property
+    def exempts_streams(self) -> bool:
+        """Whether connections with long-lived streams are exempt from `limit`."""
+        return True
+
     @abstractmethod
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         """Open a connection.
@@ -304,6 +334,33 @@ class ExchangePool(ConnectionPool):
         """Queue an exchange until a connection is free and its app has its turn."""
         self.waiting.add(exchange)
         self.dial()
+        limit = self.reached_limit()
+        if limit is not None:
+            self.pools.handler.counters.capacity_delayed[limit] += 1
+
+    def reached_limit(self) -> CapacityLimit | None:
+        if not self.waiting:
+            return None
+        if self.paused:
+            return CapacityLimit.LOCAL_SOCKETS
+        if self in self.pools.wanting:
+            return CapacityLimit.OPEN_FILES
+        if not self.is_full():
+            return None
+        if self.limit < self.pools.limit:
+            return CapacityLimit.OPEN_FILES
+        return CapacityLimit.CONNECTIONS_PER_HOST
+
+    def is_full(self) -> bool:
+        """Return whether a request has to wait until another one frees a connection."""
+        dialling = 0
+        pooled = 0
+        for endpoint in self.endpoints:
+            if endpoint.is_wanted():
+                return False
+            dialling += endpoint.dialling
+            pooled += endpoint.pooled
+        return pooled > 0 and len(self.waiting) > dialling
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
         """Give a free connection to the next waiting request.
@@ -330,6 +387,11 @@ class ExchangePool(ConnectionPool):
         for exchange in waiting:
             self.pools.handler.attempt_failed(exchange, reason, moving=moving)
 
+    def _reject_waiting(self, limit: CapacityLimit) -> None:
+        for exchange in self.waiting:
+            exchange.reached = limit
+        self.turn_away(Reason.OVERLOADED)
+
     # ---- opening ----
 
     def is_open(self) -> bool:
@@ -345,7 +407,7 @@ class ExchangePool(ConnectionPool):
         elif self.is_open():
             self.pools.wanting[self] = None
         else:
-            self.turn_away(Reason.OVERLOADED)
+            self._reject_waiting(CapacityLimit.OPEN_FILES)
 
     def wants_one(self) -> bool:
         """Return whether a request waits without a connection being opened for it, and one
@@ -393,7 +455,7 @@ class ExchangePool(ConnectionPool):
         elif verdict.reason is Proof.NOT_TRIED:
             self.pools.pause(self)
             if not self.is_open():
-                self.turn_away(Reason.OVERLOADED)
+                self._reject_waiting(CapacityLimit.LOCAL_SOCKETS)
         else:
             self.count_failure(verdict)
             self.doubt(endpoint, f"{verdict.reason.value} ({verdict.detail})")
@@ -451,6 +513,11 @@ class HostPool(ExchangePool):
             # Of the gateway's own API we have the other end as well.
             return min(self.pools.limit, descriptors.auxiliary())
         return self.pools.limit
+
+    @property
+    def exempts_streams(self) -> bool:
+        # The limit for the gateway's own API protects file descriptors, which streams use too.
+        return self.key is not None or self.url is not None
 
     @property
     def retired(self) -> bool:

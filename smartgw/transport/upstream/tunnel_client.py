@@ -15,7 +15,13 @@ from smartgw.transport.upstream.http2_client import (
     Opened,
 )
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
-from smartgw_hosts.tunnel.windows import FIRST_WINDOW, GROWN, GrowingWindow, Windows
+from smartgw_hosts.tunnel.windows import (
+    FIRST_WINDOW,
+    MAX_STREAMS,
+    TUNNEL_WINDOW,
+    GrowingWindow,
+    Windows,
+)
 
 PING_SECONDS: Final = 5.0
 _MAX_MISSED: Final = 3
@@ -54,6 +60,7 @@ class TunnelClient(Http2Client):
         "_grown",
         "_holder",
         "_late",
+        "_max_requests",
         "_missed",
         "_pinged",
         "_places",
@@ -76,7 +83,7 @@ class TunnelClient(Http2Client):
     ) -> None:
         """Args:
         places: the body of the request that tells the places.
-        most: maximum number of streams.
+        most: maximum number of requests, not counting long-lived streams.
         """
         self.boot = admitted.boot
         self.end = TunnelEnd.LOST
@@ -86,6 +93,7 @@ class TunnelClient(Http2Client):
         self._due = 0.0
         self._holder = admitted.holder
         self._late: dict[SessionStream, int] = {}
+        self._max_requests = most
         self._missed = 0
         self._pinged = 0.0
         self._places = places
@@ -94,12 +102,17 @@ class TunnelClient(Http2Client):
         self._untold = True
         self._grown = windows
         super().__init__(
-            opened, owner, b"http", _PATIENCE, most, FIRST_WINDOW, any_resets=self._any_resets
+            opened,
+            owner,
+            b"http",
+            _PATIENCE,
+            MAX_STREAMS,
+            FIRST_WINDOW,
+            any_resets=self._any_resets,
         )
         self.reports = True
         self.speaks_grpc = admitted.http2
-        # Stalled streams hold their own windows only, however far others have grown.
-        self._h2.set_local_window_size(most * FIRST_WINDOW + GROWN)
+        self._h2.set_local_window_size(TUNNEL_WINDOW)
 
     def new_stream(self) -> ClientStream:
         return TunnelStream(self, self._h2, GrowingWindow(self._grown, self._holder))
@@ -112,7 +125,12 @@ class TunnelClient(Http2Client):
     @property
     def has_stream(self) -> bool:
         """Whether it takes another request now."""
-        return self.takes_requests and len(self.streams) < self._most
+        return self.takes_requests and not self.is_busy and len(self.streams) < self._most
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it carries `tunnels.streams` requests. Long-lived streams do not count."""
+        return len(self.streams) - len(self.long_lived) >= self._max_requests
 
     # ---- places ----
 

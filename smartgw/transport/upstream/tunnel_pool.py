@@ -1,5 +1,6 @@
 """The tunnels of one host to this process. Nobody dials: requests wait for the host (13.7)."""
 
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RETURN_SECONDS, TunnelEnd
@@ -39,10 +40,18 @@ class TunnelPool(HostPool):
         self._look()
         if self.fault and self.pools.loop.time() < self._until:
             self.waiting.add(exchange)
+        elif self.fault:
+            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
-            reason = Reason.NO_UPSTREAM if self.fault else Reason.SATURATED
-            self.pools.handler.attempt_failed(exchange, reason)
+            exchange.reached = self.reached_limit()
+            self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
         return None
+
+    def reached_limit(self) -> CapacityLimit | None:
+        if self.fault:
+            return None
+        busy = any(tunnel.is_busy for tunnel in self._tunnels)
+        return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
     def _stream(self) -> UpstreamStream | None:
         """Return a stream of the tunnel that has the fewest, or None if all are full."""

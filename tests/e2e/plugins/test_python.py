@@ -195,7 +195,7 @@ def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
 
 
 def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
-    """5.5: a write that got 504 before it was sent is not sent while a plugin has the error."""
+    """5.5: a write that got 503 before it was sent is not sent while a plugin has the error."""
     free = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -216,7 +216,7 @@ def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
         assert plugged.gateway.ask(host.hostname).status == 200
         error.go_on()
         answer = client.answer("POST")
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (504, "none")
+    assert (answer.status, answer.one("x-smartgw-request-sent")) == (503, "none")
     assert [request.method for request in host.upstream.requests] == ["GET", "GET"]
 
 

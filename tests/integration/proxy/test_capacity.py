@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.admission.capacity import CapacityLimit
 from smartgw.config.load import Settings
 from smartgw.routing.clusters import ClusterView, Mode
 from smartgw.routing.forward_tokens import Keyring
@@ -55,6 +56,7 @@ class Handler:
         self.flush_queue = FlushQueue(pools.loop)
         names = ("upstream_connections", "upstream_connections_total", "upstream_failures")
         self.counters = SimpleNamespace(**dict.fromkeys(names, 0), links_opened=0)
+        self.counters.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
 
     def carry(self, exchange: Waiting, connection: UpstreamConnection) -> None:
         exchange.connection.set_result(connection)

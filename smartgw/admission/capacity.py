@@ -1,0 +1,88 @@
+"""The capacity limits of a gateway, as errors, metrics and the status name them (contract 3.11)."""
+
+from enum import StrEnum
+from typing import Final
+
+
+class CapacityLimit(StrEnum):
+    """A limit that can delay or reject a request. The value is its setting, if it has one."""
+
+    CONNECTIONS = "limits.connections"
+    CONNECTIONS_PER_ADDRESS = "limits.connections_per_address"
+    CONNECTIONS_PER_HOST = "upstream.connections_per_host"
+    HELD_BYTES = "limits.held_bytes"
+    HOST_STREAMS = "host_streams"
+    LOCAL_SOCKETS = "local_sockets"
+    MEMORY = "limits.memory_mib"
+    OPEN_FILES = "open_files"
+    PASSWORD_CHECKS = "password_checks"
+    REQUESTS = "limits.requests"
+    TENANT_CONNECTIONS = "tenant_connections"
+    TUNNEL_STREAMS = "tunnels.streams"
+
+    @property
+    def detail(self) -> str:
+        """The `detail` of an error response that this limit has caused."""
+        return f"limit {self.value} reached: {_TEXTS[self][0]}"
+
+    @property
+    def fix(self) -> str:
+        """What an operator can do about it."""
+        return _TEXTS[self][1]
+
+
+_TEXTS: Final = {
+    CapacityLimit.CONNECTIONS: (
+        "too many client connections",
+        "Raise limits.connections, or add gateways.",
+    ),
+    CapacityLimit.CONNECTIONS_PER_ADDRESS: (
+        "too many connections from this address",
+        "If many clients share one address, raise limits.connections_per_address.",
+    ),
+    CapacityLimit.CONNECTIONS_PER_HOST: (
+        "all connections to the upstream are busy with other requests",
+        "Add hosts, or raise upstream.connections_per_host.",
+    ),
+    CapacityLimit.HELD_BYTES: (
+        "too many large calls are in progress",
+        "Raise limits.held_bytes.",
+    ),
+    CapacityLimit.HOST_STREAMS: (
+        "the host allows no more streams on its tunnels",
+        "Add hosts, or raise the host's limit of open files (ulimit -n).",
+    ),
+    CapacityLimit.LOCAL_SOCKETS: (
+        "the gateway has no free local port or file descriptor",
+        "See what uses the sockets of the gateway's machine: ss -s",
+    ),
+    CapacityLimit.MEMORY: (
+        "the gateway is low on memory",
+        "Give the gateway more memory (limits.memory_mib), or add gateways.",
+    ),
+    CapacityLimit.OPEN_FILES: (
+        "the gateway cannot open more connections",
+        "Raise the gateway's limit of open files (ulimit -n, or LimitNOFILE= with systemd).",
+    ),
+    CapacityLimit.PASSWORD_CHECKS: (
+        "too many passwords are waiting to be verified",
+        "Add workers (processes.workers), or rate limit the clients that send wrong passwords.",
+    ),
+    CapacityLimit.REQUESTS: (
+        "this app has its full share of concurrent requests",
+        "Speed up the app, or raise limits.requests.",
+    ),
+    CapacityLimit.TENANT_CONNECTIONS: (
+        "this tenant has its full share of the gateway's connections",
+        "Raise limits.connections and the limit of open files, or add gateways.",
+    ),
+    CapacityLimit.TUNNEL_STREAMS: (
+        "all tunnels of the app's hosts are busy with other requests",
+        "Add hosts, or raise tunnels.streams.",
+    ),
+}
+
+
+def limit_named_in(text: bytes) -> CapacityLimit | None:
+    """Return the limit whose `detail` appears in the Proxy-Status header of another gateway."""
+    return next((limit for limit in CapacityLimit if limit.detail.encode() in text), None)

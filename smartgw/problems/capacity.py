@@ -1,0 +1,35 @@
+"""Reports the capacity limits that have delayed or rejected requests in the last minute."""
+
+from collections.abc import Iterator
+
+from smartgw.admission.capacity import CapacityLimit
+from smartgw.problems.problem import PartFault, ProblemId, Severity
+from smartgw.problems.rising import Rising
+from smartgw.telemetry.counters import Counters
+
+
+class CapacityWatch:
+    """Follows the counters of all processes. Call `faults` regularly, with monotonic times."""
+
+    def __init__(self) -> None:
+        self._delayed = {limit: Rising() for limit in CapacityLimit}
+        self._rejected = {limit: Rising() for limit in CapacityLimit}
+
+    def faults(self, counters: Counters, now: float) -> Iterator[PartFault]:
+        """Yield one fault that names all limits that were reached."""
+        reached: dict[CapacityLimit, str] = {}
+        severity = Severity.INFO
+        for limit in CapacityLimit:
+            delayed = self._delayed[limit].rise(counters.capacity_delayed[limit], now)
+            rejected = self._rejected[limit].rise(counters.capacity_rejected[limit], now)
+            if delayed > 0 or rejected > 0:
+                reached[limit] = f"{limit} ({delayed:,} delayed, {rejected:,} rejected)"
+            # Any client can reach the limit of its own address, which must not page anybody.
+            if rejected > 0 and limit is not CapacityLimit.CONNECTIONS_PER_ADDRESS:
+                severity = Severity.WARNING
+        if reached:
+            facts = {
+                "limits": ", ".join(reached.values()),
+                "next": " ".join(limit.fix for limit in reached),
+            }
+            yield PartFault(ProblemId.LIMIT_REACHED, facts, severity=severity)
