@@ -258,7 +258,7 @@ class TunnelledRequest:
         self._tunnel.took(self, len(payload))
         if done:
             self.take_end([])
-        elif self._window.passed(len(payload), paused=self.paused):
+        elif self._window.passed(len(payload), paused=self.paused, now=self._tunnel.loop.time()):
             self._h2.set_local_window_size(self._window.size, stream_id=self.number)
 
     def take_end(self, trailers: list[bytes]) -> None:

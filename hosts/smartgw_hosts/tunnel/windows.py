@@ -1,11 +1,11 @@
-"""Flow control windows that grow while their readers keep up (contract 13.10)."""
+"""Flow control windows that grow while their readers keep up (contract 3.12, 3.13, 13.10)."""
 
 from typing import Final
 
 FIRST_WINDOW: Final = 65_536
 LAST_WINDOW: Final = 4_194_304
 GROWN: Final = 67_108_864
-"""Bytes by which the windows of all tunnels of a process may have grown together."""
+"""Bytes by which all windows of one `Windows` may have grown together."""
 MAX_STREAMS: Final = 10_000
 """Streams at a time on a tunnel, including WebSockets and event streams (contract 13.8)."""
 TUNNEL_WINDOW: Final = MAX_STREAMS * FIRST_WINDOW + GROWN
@@ -13,10 +13,13 @@ TUNNEL_WINDOW: Final = MAX_STREAMS * FIRST_WINDOW + GROWN
 its own window, however far others have grown."""
 _FACTOR: Final = 4
 """Growth in one round trip. TCP's own window doubles at first, and this one must not be smaller."""
+_FILL_SECONDS: Final = 2.0
+"""A window that takes longer than this to fill is not what limits its stream, so it does not grow.
+Otherwise long-lived streams with little traffic would use up `GROWN` over time."""
 
 
 class Windows:
-    """The windows of one process.
+    """The windows of one kind in a process: those of tunnels, of hosts, or of clients.
 
     Attributes:
         left: bytes by which they may still grow.
@@ -36,19 +39,24 @@ class GrowingWindow:
     The windows of one `holder`, such as a tenant, grow by no more than is still left for others.
     """
 
-    __slots__ = ("_all", "_holder", "_passed", "size")
+    __slots__ = ("_all", "_first", "_holder", "_passed", "_since", "size")
 
-    def __init__(self, windows: Windows, holder: str = "") -> None:
+    def __init__(self, windows: Windows, holder: str = "", first: int = FIRST_WINDOW) -> None:
         self._all = windows
         self._holder = holder
+        self._first = first
         self._passed = 0
-        self.size = FIRST_WINDOW
+        self._since = 0.0
+        self.size = first
 
-    def passed(self, size: int, *, paused: bool) -> bool:
+    def passed(self, size: int, *, paused: bool, now: float = 0.0) -> bool:
         """Record received bytes. Return whether the window has grown to the new `size`.
 
-        `paused`: the reader does not keep up.
+        `paused`: the reader does not keep up. `now`: monotonic seconds.
         """
+        if not self._passed or now - self._since > _FILL_SECONDS:
+            self._passed = 0
+            self._since = now
         self._passed = 0 if paused else self._passed + size
         if self._passed < self.size or self.size >= LAST_WINDOW:
             return False
@@ -63,9 +71,9 @@ class GrowingWindow:
 
     def close(self) -> None:
         """Give back what the window has grown by."""
-        if self.size > FIRST_WINDOW:
-            self._account(FIRST_WINDOW - self.size)
-            self.size = FIRST_WINDOW
+        if self.size > self._first:
+            self._account(self._first - self.size)
+            self.size = self._first
 
     def _account(self, growth: int) -> None:
         self._all.left -= growth

@@ -24,9 +24,10 @@ from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_roles import Http2ServerSession
 from smartgw_hosts.http.http2_session import INTERNAL_ERROR, SessionStream, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.tunnel.windows import GrowingWindow
 
 _STREAMS: Final = 128
-# Flow control windows in bytes.
+# The first flow control windows in bytes. They grow while the upstream keeps up with an upload.
 _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
 _NARROW: Final = 1_024
@@ -49,6 +50,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         "_late",
         "_unread",
         "_untaken",
+        "_window",
         "client_address",
         "deadline",
         "finished",
@@ -73,6 +75,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self._frames = ReceivedFrames()
         self._head_due = NEVER
         self._late = b""
+        self._window = _CONNECTION_WINDOW
         self._unread = self._untaken = self.finished = 0
 
     # ---- asyncio.Protocol ----
@@ -179,11 +182,29 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         except Exception as error:
             handler.crashed(exchange, error)
 
+    def widen(self) -> None:
+        """Grow the window of the connection along with those of its streams.
+
+        It grows twice as much, because the library reopens a window only when half of it has been
+        acknowledged, and a stalled upload must not block the other streams.
+        """
+        growth = sum(stream.growth for stream in self._streams.values())
+        window = _CONNECTION_WINDOW + 2 * growth
+        if window > self._window:
+            self._window = window
+            self._h2.set_local_window_size(window)
+
     # ---- what waits for the client ----
 
     def weigh(self) -> None:
-        """Count the unread responses. Abort the connection if its address has too many."""
+        """Count the unread responses. Abort the connection if its address has too many.
+
+        A window cannot be taken back, so stalled uploads beyond the first window count too.
+        """
         size = max(self._h2.queued_body_size(), self.finished) - _UNCOUNTED
+        if self._window > _CONNECTION_WINDOW and not self._closing:
+            held = sum(stream.held for stream in self._streams.values())
+            size = max(size, 0) + max(held - _CONNECTION_WINDOW, 0)
         if (size > 0 or self._unread) and not self.client_address.trusted:
             self._count_unread(max(size, 0))
 
@@ -286,7 +307,17 @@ class Http2Stream(TimedDownstream):
     `said`: the response is complete, but the client has not read all of it.
     """
 
-    __slots__ = ("_bodiless", "_connection", "_h2", "_part", "_relay", "held", "number", "said")
+    __slots__ = (
+        "_bodiless",
+        "_connection",
+        "_h2",
+        "_part",
+        "_relay",
+        "_window",
+        "held",
+        "number",
+        "said",
+    )
 
     def __init__(self, connection: Http2Connection, h2: ngh2.Connection, number: int) -> None:
         super().__init__(connection.client_address, connection.handler, connection.listening)
@@ -298,6 +329,7 @@ class Http2Stream(TimedDownstream):
         self._bodiless: Exchange | None = None
         self.held = self._part = 0
         self._relay: asyncio.Protocol | None = None
+        self._window: GrowingWindow | None = None
 
     def begin(self, exchange: Exchange) -> None:
         """Start an exchange on this stream."""
@@ -335,10 +367,31 @@ class Http2Stream(TimedDownstream):
         if payload:
             self._connection.progressed = True
         self._connection.took(self, len(payload))
+        if self.paused:
+            self._connection.weigh()
+        if not done and not self.said and self._connection.has(self):
+            self._grow_window(len(payload))
         if done:
             self.take_end([])
         elif exchange is not None and not exchange.over:
             self.await_body(exchange)
+
+    @property
+    def growth(self) -> int:
+        """The bytes by which the flow control window has grown."""
+        return 0 if self._window is None else self._window.size - _STREAM_WINDOW
+
+    def _grow_window(self, received: int) -> None:
+        """Let the client send more at once, as long as the upstream keeps up."""
+        listening = self._connection.listening
+        window = self._window
+        if window is None:
+            holder = holder_of(self.client_address.peer)
+            window = GrowingWindow(listening.windows, holder, _STREAM_WINDOW)
+            self._window = window
+        if window.passed(received, paused=self.paused, now=listening.loop.time()):
+            self._h2.set_local_window_size(window.size, stream_id=self.number)
+            self._connection.widen()
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the request."""
@@ -359,6 +412,8 @@ class Http2Stream(TimedDownstream):
 
     def lost(self) -> None:
         """Handle the end of the stream. If the exchange is not over, the client has aborted it."""
+        if self._window is not None:
+            self._window.close()
         exchange, relay = self.exchange, self._relay
         if self.said:
             self._connection.credit()

@@ -27,6 +27,7 @@ from smartgw.transport.turns import TurnQueue
 from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
     from smartgw.config.load import Settings
@@ -86,6 +87,8 @@ class Listener(Timing):
         """Connections that gateways of other clusters have opened."""
         self.unread = BodyRoom(_MAX_UNREAD)
         """The bytes of responses that wait for clients of HTTP/2, by address."""
+        self.windows = Windows()
+        """Limits the growth of flow control windows for uploads, by address."""
         self._timer: asyncio.TimerHandle | None = None
         self._reclaiming = memory.Reclaiming()
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()

@@ -33,12 +33,13 @@ from smartgw_hosts.http.heads import (
 from smartgw_hosts.http.http2_roles import Http2ClientSession
 from smartgw_hosts.http.http2_session import REFUSED_STREAM, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.tunnel.windows import GROWN, GrowingWindow, Windows
 
 STREAMS: Final = 100
 """Maximum number of streams on a connection, unless the host allows fewer."""
 _STREAM_WINDOW: Final = 262_144
-"""Flow control window of a response. The connection's window has room for all streams, so a slow
-client delays only its own response."""
+"""First flow control window of a response. The connection's window has room for all streams, so a
+slow client delays only its own response."""
 _LINGER_SECONDS: Final = 5.0
 """Time for the host to read the last data before the connection closes."""
 _NEARLY: Final = 0.01  # timers come a little early
@@ -96,6 +97,8 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     __slots__ = (
         "_allowed",
+        "_first_window",
+        "_growth",
         "_keep",
         "_most",
         "_owner",
@@ -119,6 +122,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self,
         opened: Opened,
         owner: ClientOwner,
+        windows: Windows,
         scheme: bytes,
         patience: float,
         most: int = STREAMS,
@@ -127,14 +131,18 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         any_resets: bool = False,
     ) -> None:
         """Args:
+        windows: limits how far the windows of responses grow.
         patience: seconds to wait for the host's SETTINGS.
         most: maximum number of streams.
-        window: flow control window of each response, in bytes.
+        window: first flow control window of each response, in bytes.
         """
         handler, self.bounds = opened.handler, opened.bounds
         super().__init__(
             handler.flush_queue, opened.loop, opened.bounds, most, window, any_resets=any_resets
         )
+        self._h2.set_local_window_size(most * window + GROWN)
+        self._first_window = window
+        self._growth = windows
         self.handler = handler
         self.opened = opened
         self.names = opened.names
@@ -272,6 +280,10 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Whether the host supports WebSockets over HTTP/2 (RFC 8441 3)."""
         return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
+    def new_window(self, tenant: str) -> GrowingWindow:
+        """Return the window of a response, whose growth counts toward the share of a tenant."""
+        return GrowingWindow(self._growth, tenant, self._first_window)
+
     def count_flood(self) -> None:
         self.handler.counters.floods += 1
 
@@ -311,9 +323,11 @@ class ClientStream(UpstreamStream):
         "_head",
         "_interim",
         "_relay",
+        "_tenant",
         "_upgraded",
         "_upgrading",
         "_web",
+        "_window",
         "asked",
         "exchange",
         "flushes",
@@ -338,6 +352,8 @@ class ClientStream(UpstreamStream):
         self._upgraded: str | None = None
         self._upgrading = False
         self._web: GrpcWebCall | None = None
+        self._tenant = ""
+        self._window: GrowingWindow | None = None
 
     @property
     def app_id(self) -> str | None:
@@ -359,6 +375,7 @@ class ClientStream(UpstreamStream):
     ) -> None:
         client = self._client
         self.exchange = exchange
+        self._tenant = exchange.tenant
         fields = request_fields(request, exchange.told(request), exchange.request_id, client.scheme)
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
         if client.speaks_grpc and (headers.CREDENTIAL in request.noted or exchange.routed):
@@ -498,6 +515,17 @@ class ClientStream(UpstreamStream):
         self._client.took(self, len(payload))
         if done:
             self.take_end([])
+        elif self._client.has(self):
+            self._grow_window(len(payload))
+
+    def _grow_window(self, received: int) -> None:
+        """Let the host send more at once, as long as the client keeps up."""
+        window = self._window
+        if window is None:
+            window = self._client.new_window(self._tenant)
+            self._window = window
+        if window.passed(received, paused=self.paused, now=self._client.loop.time()):
+            self._h2.set_local_window_size(window.size, stream_id=self.number)
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the response."""
@@ -517,6 +545,8 @@ class ClientStream(UpstreamStream):
     def closed(self, error: int) -> None:
         """Handle the end of the stream. If the exchange is not over, the host has aborted it."""
         self._client.long_lived.discard(self.number)
+        if self._window is not None:
+            self._window.close()
         exchange = self.exchange
         if exchange is not None and error == REFUSED_STREAM and not self._answered:
             handler = self._client.handler
@@ -526,6 +556,8 @@ class ClientStream(UpstreamStream):
 
     def lost(self, reason: Reason, detail: str) -> None:
         """Fail the exchange of a stream that has ended early."""
+        if self._window is not None:
+            self._window.close()
         exchange, relay, handler = self.exchange, self._relay, self._client.handler
         self._relay = None
         if relay is not None:

@@ -95,7 +95,8 @@ class Http2HostPool(HostPool):
 
     def _speak(self, connection: UpstreamConnection) -> None:
         scheme = self.address.partition(":")[0].encode()
-        self._clients[Http2Client(connection, self, scheme, self.pools.silence)] = None
+        client = Http2Client(connection, self, self.pools.windows, scheme, self.pools.silence)
+        self._clients[client] = None
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))

@@ -28,6 +28,7 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewher
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.registry.token_bucket import TokenBucket
 from smartgw_hosts.tasks import end
+from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
     from smartgw.config.load import Settings
@@ -665,6 +666,8 @@ class Pools:
         self.most = 0
         """Connections to hosts and peers that may be open at once, all together."""
         self.dialling = 0
+        self.windows = Windows()
+        """Limits the growth of flow control windows for hosts that speak HTTP/2."""
         self.questions = TokenBucket(RATE, BURST)
         self.wanting: dict[ExchangePool, None] = {}
         """Who would open a connection if there were room, in the order of its coming free."""

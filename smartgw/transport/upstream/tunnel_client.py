@@ -5,7 +5,6 @@ from typing import Final, Protocol
 
 import ngh2
 
-from smartgw.errors import Reason
 from smartgw.routing.tunnels import AdmittedTunnel, TunnelEnd
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.http2_client import (
@@ -18,7 +17,6 @@ from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel.windows import (
     FIRST_WINDOW,
     MAX_STREAMS,
-    TUNNEL_WINDOW,
     GrowingWindow,
     Windows,
 )
@@ -57,7 +55,6 @@ class TunnelClient(Http2Client):
         "_any_resets",
         "_asked_at",
         "_due",
-        "_grown",
         "_holder",
         "_late",
         "_max_requests",
@@ -100,10 +97,10 @@ class TunnelClient(Http2Client):
         self._telling = False
         self._tunnel_owner = owner
         self._untold = True
-        self._grown = windows
         super().__init__(
             opened,
             owner,
+            windows,
             b"http",
             _PATIENCE,
             MAX_STREAMS,
@@ -112,10 +109,9 @@ class TunnelClient(Http2Client):
         )
         self.reports = True
         self.speaks_grpc = admitted.http2
-        self._h2.set_local_window_size(TUNNEL_WINDOW)
 
-    def new_stream(self) -> ClientStream:
-        return TunnelStream(self, self._h2, GrowingWindow(self._grown, self._holder))
+    def new_window(self, tenant: str) -> GrowingWindow:
+        return super().new_window(self._holder)
 
     @property
     def takes_requests(self) -> bool:
@@ -242,29 +238,6 @@ class TunnelClient(Http2Client):
         late, self._late = self._late, {}
         for stream, error in late.items():
             self.cancel(stream, error)
-
-
-class TunnelStream(ClientStream):
-    """A stream of a tunnel. Its window grows while the client keeps up."""
-
-    __slots__ = ("_window",)
-
-    def __init__(self, client: Http2Client, h2: ngh2.Connection, window: GrowingWindow) -> None:
-        super().__init__(client, h2)
-        self._window = window
-
-    def take_body(self, payload: bytes, done: bool) -> None:
-        super().take_body(payload, done)
-        if self._window.passed(len(payload), paused=self.paused) and self._client.has(self):
-            self._h2.set_local_window_size(self._window.size, stream_id=self.number)
-
-    def closed(self, error: int) -> None:
-        self._window.close()
-        super().closed(error)
-
-    def lost(self, reason: Reason, detail: str) -> None:
-        self._window.close()
-        super().lost(reason, detail)
 
 
 class PlacesStream(ClientStream):

@@ -191,6 +191,30 @@ def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) 
         assert client.answer(number).status == 200
 
 
+def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.12: a long round trip does not limit uploads, and ended ones return their share."""
+
+    def discard(connection: Connection, request: Request) -> None:
+        while True:
+            connection.buffer.clear()
+            connection.more()
+
+    host = make_host(each(discard))
+    with Http2Client(gateway, host.hostname) as client:
+        # Together these grow by more than the share of one address.
+        for _ in range(12):
+            number = client.request("/", "POST", end=False)
+            sent = 0
+            while client.h2.local_flow_control_window(number) <= 2 << 20:
+                assert sent < 200_000_000
+                client.send(number, bytes(65_536), end=False)
+                sent += 65_536
+                while client.connection.readable(0.001):
+                    assert client.receive()
+            assert client.h2.local_flow_control_window(number) <= 4 << 20
+            client.h2.reset_stream(number, 8)
+
+
 def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> None:
     """3.6: while a host takes nothing, its client's window closes; other streams go on."""
     release = threading.Event()

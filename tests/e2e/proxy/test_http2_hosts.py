@@ -219,6 +219,31 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
     assert max(sent.values()) < 2_000_000
 
 
+def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.13: a long round trip to a host does not limit a download."""
+    windows: list[int] = []
+    ended = threading.Event()
+
+    def behaviour(host: HostSide, event: ev.Event) -> None:
+        if isinstance(event, ev.RequestReceived):
+            host.h2.send_headers(1, [(":status", "200")])
+        elif not isinstance(event, ev.WindowUpdated) or event.stream_id != 1 or ended.is_set():
+            return
+        window = host.h2.local_flow_control_window(1)
+        windows.append(window)
+        if window > 262_144 or len(windows) > 200:
+            host.h2.end_stream(1)
+            ended.set()
+        else:
+            for start in range(0, window, 16_384):
+                host.h2.send_data(1, bytes(min(16_384, window - start)))
+        host.flush()
+
+    host = make_host(speaking(behaviour), http2=True)
+    assert gateway.ask(host.hostname).status == 200
+    assert windows[0] == 262_144 < windows[-1]
+
+
 def test_an_app_that_is_taken_from_a_host(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
