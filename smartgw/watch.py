@@ -431,7 +431,8 @@ class ProblemWatch:
         yield from self.traffic.faults(now, limit_of, suspended)
         yield from self._shadowed(desired)
         yield from self._unreachable()
-        yield from self._capacity.faults(self._figures.counters, now)
+        counters = self._figures.counters
+        yield from self._capacity.faults(counters.capacity_delayed, counters.capacity_rejected, now)
         refused, lines = self._figures.refused, self._figures.log
         if forged := self._forged.rise(sum(refused.get(reason, 0) for reason in _FORGED), now):
             yield PartFault(ProblemId.FORGED_MESSAGES, {"count": forged})

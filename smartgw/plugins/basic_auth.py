@@ -5,7 +5,7 @@ import binascii
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from smartgw.admission.capacity import CapacityLimit
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.plugins.passwords import MAX_BCRYPT_COST, decoy_hash, is_hash
 from smartgw.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal

@@ -1,11 +1,10 @@
 """Reports the capacity limits that have delayed or rejected requests in the last minute."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
-from smartgw.admission.capacity import CapacityLimit
+from smartgw.capacity import CapacityLimit
 from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw.problems.rising import Rising
-from smartgw.telemetry.counters import Counters
 
 
 class CapacityWatch:
@@ -15,13 +14,18 @@ class CapacityWatch:
         self._delayed = {limit: Rising() for limit in CapacityLimit}
         self._rejected = {limit: Rising() for limit in CapacityLimit}
 
-    def faults(self, counters: Counters, now: float) -> Iterator[PartFault]:
-        """Yield one fault that names all limits that were reached."""
+    def faults(
+        self,
+        delays: Mapping[CapacityLimit, int],
+        rejections: Mapping[CapacityLimit, int],
+        now: float,
+    ) -> Iterator[PartFault]:
+        """Yield one fault that names all limits that were reached, given the totals so far."""
         reached: dict[CapacityLimit, str] = {}
         severity = Severity.INFO
         for limit in CapacityLimit:
-            delayed = self._delayed[limit].rise(counters.capacity_delayed[limit], now)
-            rejected = self._rejected[limit].rise(counters.capacity_rejected[limit], now)
+            delayed = self._delayed[limit].rise(delays[limit], now)
+            rejected = self._rejected[limit].rise(rejections[limit], now)
             if delayed > 0 or rejected > 0:
                 reached[limit] = f"{limit} ({delayed:,} delayed, {rejected:,} rejected)"
             # Any client can reach the limit of its own address, which must not page anybody.

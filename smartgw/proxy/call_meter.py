@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.admission.budgets import Charged, identity_key
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.meter import Meter
 from smartgw.admission.shared_counters import BROKEN
 from smartgw.admission.sharing import holder_of
@@ -28,6 +27,7 @@ from smartgw.calls.plan import plan
 from smartgw.calls.requested_model import is_form, requested_model
 from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, counted
 from smartgw.plugins.body import too_large
 from smartgw.proxy.catalogues import Catalogues, content_type

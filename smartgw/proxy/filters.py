@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw import descriptors
 from smartgw.admission.budgets import METERED
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import FairShare, connection_limits, may_have_more
 from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.proxy import edge
 from smartgw.proxy.authenticator import Authenticator, reaches_tenant

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.callers.credentials import SUBPROTOCOLS
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, shed
 from smartgw.field_names import without_names
 from smartgw.plugins.body import too_large

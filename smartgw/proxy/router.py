@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw.admission.capacity import limit_named_in
+from smartgw.capacity import limit_named_in
 from smartgw.errors import Reason
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.call_meter import for_host

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any, Final
 
-from smartgw.admission.capacity import CapacityLimit
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.forward_tokens import TokenFault, TokenKind
 from smartgw.routing.tunnels import TunnelEnd

@@ -12,10 +12,10 @@ from typing import Final
 
 from smartgw.admission.budgets import identity_key
 from smartgw.admission.callers import caller_of
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.limit_fields import LimitFields
 from smartgw.callers.consumer import Consumer, ValidCredential
 from smartgw.calls.call import MeteredCall
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.failover import RetryPlan

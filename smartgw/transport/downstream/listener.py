@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors, memory
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
 from smartgw.calls.room import BodyRoom
+from smartgw.capacity import CapacityLimit
 from smartgw.problems.counts import add_up
 from smartgw.routing.forward_tokens import Keyring
 from smartgw.transport.client_address import ClientAddress

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw import descriptors
-from smartgw.admission.capacity import CapacityLimit
 from smartgw.admission.sharing import connection_limits
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream

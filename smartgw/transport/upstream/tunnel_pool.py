@@ -1,6 +1,6 @@
 """The tunnels of one host to this process. Nobody dials: requests wait for the host (13.7)."""
 
-from smartgw.admission.capacity import CapacityLimit
+from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RETURN_SECONDS, TunnelEnd

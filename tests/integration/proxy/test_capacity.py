@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.admission.capacity import CapacityLimit
+from smartgw.capacity import CapacityLimit
 from smartgw.config.load import Settings
 from smartgw.routing.clusters import ClusterView, Mode
 from smartgw.routing.forward_tokens import Keyring
