@@ -1,5 +1,6 @@
 """TLS with a server that proves an Ed25519 key, whoever has signed its certificate."""
 
+import hashlib
 import ssl
 
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
@@ -36,8 +37,25 @@ def key_of(tls: ssl.SSLObject) -> PublicKey | None:
         return None
 
 
+def key_hash(tls: ssl.SSLObject) -> bytes | None:
+    """Return the SHA-256 hash of the other side's public key of any type (RFC 7469 2.4).
+
+    Return None if the key cannot be read.
+    """
+    try:
+        return hashlib.sha256(_key_info(tls.getpeercert(binary_form=True) or b"")).digest()
+    except (IndexError, ValueError):
+        return None
+
+
 def _key_in(certificate: bytes) -> PublicKey | None:
     """Return the key of a certificate. Raises IndexError or ValueError for malformed ones."""
+    info = _key_info(certificate)
+    return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
+
+
+def _key_info(certificate: bytes) -> bytes:
+    """Return the SubjectPublicKeyInfo of a certificate. Raises IndexError or ValueError."""
     _, start, _ = _element(certificate, 0)
     tag, place, _ = _element(certificate, start)
     if tag != _SEQUENCE:
@@ -47,12 +65,14 @@ def _key_in(certificate: bytes) -> PublicKey | None:
         place = end
     for _ in range(_BEFORE_KEY):
         place = _element(certificate, place)[2]
-    info = certificate[place : _element(certificate, place)[2]]
-    return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
+    return certificate[place : _element(certificate, place)[2]]
 
 
 def _element(data: bytes, place: int) -> tuple[int, int, int]:
     """Return tag, start and end of the element of DER at `place` (X.690 8.1)."""
+    if data[place] & 0x1F == 0x1F:
+        # OpenSSL accepts a tag of several bytes, so misreading one could lead to a decoy key.
+        raise ValueError("a tag that certificates do not have")
     size, start = data[place + 1], place + 2
     if size >= 0x80:
         length = size & 0x7F

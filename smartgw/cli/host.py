@@ -27,7 +27,14 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
-from smartgw_hosts.sidecar.deployments import read_server
+from smartgw_hosts.sidecar.deployments import ANY, read_server
+from smartgw_hosts.sidecar.options import (
+    AppAddress,
+    read_app_address,
+    read_check_path,
+    read_host_header,
+    read_pinned_key,
+)
 from smartgw_hosts.sidecar.provider import FieldFile, Provider, read_field
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tunnel.tokens import read_join
@@ -68,6 +75,10 @@ A model at a provider's gets its key from this process, so no gateway has it:
   smartgw host https://provider.example --app gpt \\
     --field-file Authorization=provider.key
 
+An app that accepts only local names, such as Ollama or Vite, needs
+--host-header localhost. An https app with a self-signed certificate needs
+--upstream-key; --check prints the value.
+
 A gRPC server speaks HTTP/2 only: add --http2.
 
 With --gateway, the host refuses writes for apps that another cluster owns
@@ -79,7 +90,7 @@ the key remembers the last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_MANY = ("app", "bus", "gateway", "tunnel", "deployment", "field-file")
+_MANY = ("app", "bus", "gateway", "tunnel", "deployment", "field-file", "upstream-key")
 _NEEDED = ("app", "to", "cluster", "id", "key")
 _BUS = "nats://127.0.0.1:4222"
 _LISTEN = "0.0.0.0:9000"
@@ -105,15 +116,55 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:
-    """Return how requests are changed for the app, None if they are not. Usage errors exit."""
-    if args.to is None or (args.to.scheme == "http" and not args.field_file):
+    """Return the upstream options, or None if the app's address is missing. Usage errors exit."""
+    if args.to is None:
         return None
-    if args.raw or args.http2:
-        args.usage_error("--field-file and an app at https do not go with --raw or --http2")
+    _validate_upstream_options(args)
     try:
-        return Provider(args.to, [FieldFile(*field) for field in args.field_file or ()])
+        provider = Provider(
+            args.to,
+            [FieldFile(*field) for field in args.field_file or ()],
+            host_header=args.host_header,
+            pinned_keys=args.upstream_key or (),
+            ca_file=args.upstream_ca,
+            check=args.upstream_check,
+            probe_host_header=not (args.raw or args.http2),
+        )
+    except ssl.SSLError:
+        raise CommandError(f"--upstream-ca: {args.upstream_ca} has no PEM certificates") from None
+    except OSError as error:
+        reason = f"{args.upstream_ca} cannot be read ({error.strerror})"
+        raise CommandError(f"--upstream-ca: {reason}") from None
     except ValueError as error:
         raise CommandError(f"--field-file: {error}") from None
+    return provider
+
+
+def _validate_upstream_options(args: argparse.Namespace) -> None:
+    """Exit with a usage error for a combination of options that cannot be honored."""
+    if args.raw or args.http2:
+        unsupported = {
+            "--field-file": args.field_file,
+            "--host-header": args.host_header,
+            "--upstream-check": args.http2 and args.upstream_check,
+            "an https app": args.to.scheme == "https",
+            "a base path": args.to.base_path,
+        }
+        for name, given in unsupported.items():
+            if given:
+                args.usage_error(f"{name} cannot be used with --{'http2' if args.http2 else 'raw'}")
+    urls = [url.replace(ANY, "x") for _, url in args.deployment or ()]
+    servers = [args.to, *map(read_app_address, urls)]
+    https = any(server.scheme == "https" for server in servers)
+    if args.upstream_key and args.upstream_ca:
+        args.usage_error("--upstream-key replaces certificate verification: omit --upstream-ca")
+    if (args.upstream_key or args.upstream_ca) and not https:
+        args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
+    if args.field_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
+        args.usage_error(
+            "--field-file applies to every --deployment server, so one provider's key would reach "
+            "another server: run a separate host for each provider"
+        )
 
 
 def _run(args: argparse.Namespace, member: join.Member | None) -> int:
@@ -141,10 +192,13 @@ async def _serve(
     Raises OSError if the start fails.
     """
     cancel_on_signal()
+    if member is not None:
+        # Many apps accept the demo's .localhost names, so no request would reveal the problem.
+        sidecar.pool.suspect_host_header()
     with suppress(asyncio.CancelledError):
         async with sidecar:
             if member is not None:
-                await _wait_for_app(args.to)
+                await _wait_for_app(sidecar)
             async with agent:
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
                 text = "host of %s: listening on %s for %s, announced as %s"
@@ -157,17 +211,12 @@ async def _serve(
                     _log.info("leaving, then finishing what is in flight")
 
 
-async def _wait_for_app(to: Address) -> None:
-    """Wait until the app accepts connections."""
+async def _wait_for_app(sidecar: Sidecar) -> None:
+    """Wait until the app is up. The sidecar logs why it is not."""
     while True:
-        try:
-            async with asyncio.timeout(5):
-                _, writer = await asyncio.open_connection(to.host, to.port)
-        except OSError:
-            await asyncio.sleep(_LOOK_SECONDS)  # The sidecar has logged it.
-        else:
-            writer.close()
+        if sidecar.pool.seen.is_set() and sidecar.pool.up:
             return
+        await asyncio.sleep(_LOOK_SECONDS)
 
 
 async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None:
@@ -324,12 +373,22 @@ def _complete_addresses(args: argparse.Namespace) -> None:
                 f" this machine, because --listen is {args.listen.authority}, all interfaces"
             )
         args.announce = str(args.listen)
-    if (args.to.host, args.to.port) == (args.listen.host, args.listen.port):
+    same = (args.to.host, args.to.port) == (args.listen.host, args.listen.port)
+    if same and not args.to.socket:
         args.usage_error("--to and --listen are the same address: the app needs its own")
 
 
 def _variable(name: str) -> str:
     return f"SMARTGW_HOST_{name.upper().replace('-', '_')}"
+
+
+def _app_address(text: str) -> AppAddress:
+    if "://" not in text and not text.startswith("unix:"):
+        address(text)  # Raises an error that suggests the full URL.
+    try:
+        return read_app_address(text)
+    except ValueError as error:
+        raise ValueError(f"{text[:80]!a} {error}") from None
 
 
 def _listener(text: str) -> Address:
@@ -364,7 +423,35 @@ _SWITCHES = (
 # Name, what stands for its value, how it is read, default, what it is.
 _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
     ("app", "APP", checked(check_app_id), None, "the id of an app that is served"),
-    ("to", "URL", checked(address), None, "where the app is, as http://127.0.0.1:3000"),
+    (
+        "to",
+        "URL",
+        checked(_app_address),
+        None,
+        "where the app is: http://127.0.0.1:3000, https://nas.lan/base/path or unix:/run/app.sock",
+    ),
+    (
+        "host-header",
+        "HOST",
+        checked(read_host_header),
+        None,
+        "the Host header to send to the app, such as localhost (default: the client's)",
+    ),
+    (
+        "upstream-key",
+        "PIN",
+        checked(read_pinned_key),
+        None,
+        "accept an https app by its public key (sha256//...) instead of its certificate",
+    ),
+    ("upstream-ca", "FILE", Path, None, "PEM file with the CAs for an https app"),
+    (
+        "upstream-check",
+        "PATH",
+        checked(read_check_path),
+        None,
+        "health check path, such as /healthz; an app that fails the check gets no traffic",
+    ),
     (
         "listen",
         "HOST:PORT",
@@ -472,7 +559,7 @@ ARGUMENTS = (
         "url",
         metavar="URL",
         nargs="?",
-        type=checked(address),
+        type=checked(_app_address),
         help="where the app is, as http://127.0.0.1:3000; short for --to",
     ),
     *(

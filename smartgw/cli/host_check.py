@@ -14,7 +14,7 @@ import ssl
 import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,11 +27,15 @@ from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import BusAway
 from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.challenge_watch import FIRST_SECONDS
+from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.sidecar.checks import health_failure, host_header_advice
+from smartgw_hosts.sidecar.options import format_pinned_key
+from smartgw_hosts.sidecar.provider import Provider, unverified_tls
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, speaks_http2
+from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, AppPool, KeyMismatch, speaks_http2
 
 BUS_SECONDS = 7.0
 """For the first connection to the bus: one attempt may take 6 s."""
@@ -99,7 +103,7 @@ class _Check:
     async def steps(self, parts: Parts) -> AsyncGenerator[CheckResult, None]:
         """Yield the result of each step. The caller stops after the first failure."""
         args = self._args
-        yield await check_app(args.to, http2=args.http2)
+        yield await check_app(args.provider, http2=args.http2)
         yield check_key(args)
         try:
             agent, sidecar = parts()
@@ -282,29 +286,59 @@ class _Check:
         return CheckResult("owner", text)
 
 
-async def check_app(to: Address, *, http2: bool) -> CheckResult:
-    """Check that the app takes connections."""
-    tls = ssl.create_default_context() if to.scheme == "https" else None
+async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
+    """Check that the app accepts connections and passes its health check."""
+    to = provider.address
+    pool = AppPool(to.host, to.port, provider=provider)
+    text = f"{to} takes connections"
     try:
-        async with asyncio.timeout(5):
-            reader, writer = await asyncio.open_connection(to.host, to.port, ssl=tls)
+        reader = asyncio.StreamReader()
+        transport, _protocol = await pool.dial(lambda: asyncio.StreamReaderProtocol(reader))
+        with closing(transport):
+            if http2 and not await speaks_http2(reader, transport):
+                remedy = "leave out --http2, or have the app speak it without TLS"
+                return CheckResult("app", f"{to} does not answer by HTTP/2", remedy)
+        if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
+            return CheckResult("app", f"{to} {failure}", "fix the app, or correct --upstream-check")
+        # Not a failure, because the app may be configured to allow its public hostname.
+        if provider.probes_host_header and (
+            advice := await host_header_advice(pool.dial, provider)
+        ):
+            text += f", but {advice}"
     except ssl.SSLCertVerificationError as error:
         fault = f"{to} has no valid certificate ({error.verify_message})"
-        return CheckResult("app", fault, TRUST_REMEDY)
+        return CheckResult("app", fault, await _trust_remedy(to))
+    except KeyMismatch as error:
+        remedy = "if the key was replaced on purpose, update --upstream-key"
+        return CheckResult("app", f"{to} {error}", remedy)
     except ssl.SSLError as error:
         fault = f"the TLS handshake with {to} fails ({error.reason})"
         return CheckResult("app", fault, f"if the app has no TLS, name http://{to.authority}")
+    except PermissionError:
+        return CheckResult("app", f"permission denied for {to}", "give this user access to it")
     except OSError:
         return CheckResult(
             "app", f"nothing takes connections at {to}", "start the app, or correct its URL"
         )
-    try:
-        if http2 and not await speaks_http2(reader, writer.transport):
-            remedy = "leave out --http2, or have the app speak it without TLS"
-            return CheckResult("app", f"{to} does not answer by HTTP/2", remedy)
-    finally:
-        writer.close()
-    return CheckResult("app", f"{to} takes connections")
+    return CheckResult("app", text)
+
+
+async def _trust_remedy(to: Address) -> str:
+    """Return how to trust the app's certificate, including the pin for the key it presents."""
+    key = None
+    with suppress(OSError):
+        async with asyncio.timeout(5):
+            _, writer = await asyncio.open_connection(to.host, to.port, ssl=unverified_tls())
+        if not writer.is_closing():
+            key = key_hash(writer.get_extra_info("ssl_object"))
+        writer.transport.abort()
+    if key is None:
+        return TRUST_REMEDY
+    return (
+        "if the certificate is for the hostname in the URL, name its CA with --upstream-ca; "
+        "otherwise, if you are sure that this server is your app, pin its key:\n\n"
+        f"--upstream-key {format_pinned_key(key)}"
+    )
 
 
 def check_key(args: argparse.Namespace) -> CheckResult:

@@ -169,7 +169,7 @@ async def _serve(args: argparse.Namespace) -> None:
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
     """Yield the result of each step to a working host. The caller stops after the first failure."""
-    yield await check_app(args.to, http2=args.http2)
+    yield await check_app(args.provider, http2=args.http2)
     yield check_key(args)
     agent = _agent(args)
     for number, url in enumerate(args.tunnel):

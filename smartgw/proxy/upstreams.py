@@ -182,7 +182,7 @@ def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> Reque
         if target != b"*":
             target = url.path.encode() + target
         if not keeps:
-            host = url.authority.encode()
+            host = (cast("HostPool", exchange.link).host_header or url.authority).encode()
         if asked.policy.networks is not None:
             lines = [*request.lines, cast("HostPool", exchange.link).pools.dialler.tenant_via]
             request = request.again(request.method, request.target, request.authority, lines)

@@ -3,6 +3,7 @@
 `table.py` builds the next one.
 """
 
+import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -146,6 +147,10 @@ def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple
     # A connection is reused only where the same networks are allowed as when it was opened.
     scope = "" if networks is None else f" [{','.join([str(one) for one in networks])}]"
     suffix = f"{pinned} {urls.check or ''} {tenant}{scope}"
+    if urls.host_header is not None:
+        suffix += f" host={urls.host_header}"
+    if urls.ca is not None:
+        suffix += f" ca={hashlib.sha256(urls.ca.encode()).hexdigest()}"
     return tuple(
         [
             HostEntry(

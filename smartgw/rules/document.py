@@ -152,11 +152,15 @@ class OtherUrls:
         key: the SHA-256 hash of the server's public key (SPKI), which replaces the check of its
             certificate. None: the certificate is checked.
         check: path and query that is requested every 10 s (15.10), or None.
+        host_header: the Host header to send instead of the URL's, or None.
+        ca: PEM certificates that replace the default CAs, or None.
     """
 
     urls: tuple[UpstreamUrl, ...]
     key: bytes | None = None
     check: str | None = None
+    host_header: str | None = None
+    ca: str | None = None
 
 
 Upstream = SomeHosts | OtherApp | OtherUrls

@@ -1,18 +1,20 @@
 """Reads the upstreams in rules (contract 15.9)."""
 
-import base64
 import re
 from collections.abc import Callable
-from typing import Final
+from contextlib import suppress
+from typing import Final, TypeVar
 
 from smartgw.rules.document import OtherApp, OtherUrls, SomeHosts, Upstream, UpstreamUrl, glob_of
 from smartgw.rules.form import RulesForm
 from smartgw.rules.paths import has_dots, segments_of
 from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id
+from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
 
 MAX_URLS: Final = 100
 """Of one upstream."""
 _MAX_TEXT = 2_048
+_MAX_CA = 8_192
 _MAX_PATTERN = 64
 """Of a version or region, because forward tokens carry them."""
 
@@ -20,8 +22,10 @@ _KINDS = ("hosts", "app", "urls")
 _URL = re.compile(
     r"(https?)://(\[[0-9A-Fa-f:.]+\]|[^/?#@:\[\]\\\s]+)(?::([0-9]{1,5}))?((?:/[^/?#\\\s]+)*)/?\Z"
 )
-_CHECK = re.compile(r"/[!-~]*\Z")
-_KEY = re.compile(r"sha256//([A-Za-z0-9+/]{43}=)\Z")
+_CERTIFICATES = re.compile(
+    r"\s*(?:-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----\s*)+", re.ASCII
+)
+_T = TypeVar("_T")
 
 
 def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | None:
@@ -57,13 +61,43 @@ def _urls(form: RulesForm, label: Callable[[str], str]) -> OtherUrls:
             urls.append(_url(text, label))
         except ValueError as error:
             form.fault(pointer, str(error))
-    written, check = form.text("key", _MAX_TEXT, ""), form.text("check", _MAX_TEXT, "")
-    key = _KEY.match(written)
-    if "key" in form and key is None:
-        form.refuse("key", "must be sha256// and the hash of the public key in base64")
-    if "check" in form and not _CHECK.match(check):
-        form.refuse("check", "is not a path; write /healthz")
-    return OtherUrls(tuple(urls), None if key is None else base64.b64decode(key[1]), check or None)
+    if "key" in form and "ca" in form:
+        form.refuse("ca", "cannot be used with key, which replaces certificate verification")
+    if "ca" in form and urls and not any(url.https for url in urls):
+        form.refuse("ca", "needs an https URL")
+    return OtherUrls(
+        tuple(urls),
+        key=_option(form, "key", read_pinned_key),
+        check=_option(form, "check", read_check_path),
+        host_header=_option(form, "host_header", read_host_header),
+        ca=_option(form, "ca", _read_ca, max_length=_MAX_CA),
+    )
+
+
+def _option(
+    form: RulesForm, name: str, parse: Callable[[str], _T], max_length: int = _MAX_TEXT
+) -> _T | None:
+    """Return the parsed value of an optional field. Errors are left in the form."""
+    text = form.text(name, max_length, "")
+    if name not in form:
+        return None
+    try:
+        return parse(text)
+    except ValueError as error:
+        form.refuse(name, str(error))
+        return None
+
+
+def _read_ca(text: str) -> str:
+    """Validate PEM certificates. Rules are not secret, so anything else, such as a key, fails."""
+    # Imported late, because it takes 7 MiB and few rules have a CA.
+    from cryptography import x509
+
+    with suppress(ValueError, x509.InvalidVersion):
+        if _CERTIFICATES.fullmatch(text):
+            x509.load_pem_x509_certificates(text.encode())
+            return text
+    raise ValueError("must contain only PEM certificates; paste the CA's file, not its name")
 
 
 def _url(text: str, label: Callable[[str], str]) -> UpstreamUrl:

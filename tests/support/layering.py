@@ -68,6 +68,7 @@ DOES_IO = {
     "smartgw_hosts.tasks",
     *("smartgw_hosts.sidecar.deployments", "smartgw_hosts.sidecar.server"),
     *("smartgw_hosts.sidecar.provider", "smartgw_hosts.sidecar.replies"),
+    "smartgw_hosts.sidecar.checks",
     "smartgw_hosts.sidecar.upstream",
     "smartgw_hosts.sidecar.http",
     "smartgw_hosts.sidecar.raw",

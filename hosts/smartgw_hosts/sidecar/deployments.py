@@ -1,14 +1,16 @@
 """Sends the calls of a model to the server of their deployment (contract 13.18)."""
 
+import asyncio
 from collections.abc import Mapping
 from typing import Final
 
 from smartgw_hosts.guard import DEPLOYMENT_FIELD
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.tasks import end
 
 ANY: Final = "{id}"
 """Stands for the id in an address for all deployments."""
@@ -19,7 +21,8 @@ class DeploymentPool(AppPool):
     """The connections to an app, and to the servers of deployments.
 
     `servers` has the address of each deployment by its id. That of `ANY` is for all others, with
-    their id in it. Calls without a server go to the app. `provider` is for these only.
+    their id in it. Calls without a server go to the app. The options in `provider` apply to every
+    server, and each server has its own health state.
     """
 
     def __init__(
@@ -28,6 +31,16 @@ class DeploymentPool(AppPool):
         super().__init__(host, port, provider=provider)
         self._servers = servers
         self._pools: dict[str, AppPool] = {}
+        self._watches: dict[AppPool, asyncio.Task[None]] = {}
+
+    async def watch(self) -> None:
+        try:
+            for deployment in self._servers:
+                if deployment != ANY and deployment not in self._pools:
+                    self._add(deployment)
+            await super().watch()
+        finally:
+            await end(*self._watches.values())
 
     def serving(self, request: RequestHead) -> AppPool:
         deployment = _deployment_of(request)
@@ -40,12 +53,22 @@ class DeploymentPool(AppPool):
         if url is None and ANY in self._servers:
             url = self._servers[ANY].replace(ANY, deployment)
         try:
-            address = parse_address(url or "")
-        except AddressRefused:  # not every id can stand in a hostname
+            address = read_app_address(url or "")
+        except ValueError:  # not every id can stand in a hostname
             return self
         if len(self._pools) >= _MOST_POOLS:
-            self._pools = {name: pool for name, pool in self._pools.items() if pool.in_use}
-        pool = self._pools[deployment] = AppPool(address.host, address.port)
+            for name, unused in list(self._pools.items()):
+                if not unused.in_use and name not in self._servers:
+                    del self._pools[name]
+                    if watch := self._watches.pop(unused, None):
+                        watch.cancel()
+        provider = Provider(address) if self.provider is None else self.provider.for_server(address)
+        pool = self._pools[deployment] = AppPool(address.host, address.port, provider=provider)
+        if provider.check is not None or deployment in self._servers:
+            # A server from the template is first seen with a request, which must not be rejected.
+            if deployment not in self._servers:
+                pool.seen.set()
+            self._watches[pool] = asyncio.create_task(pool.watch(), name="sidecar-deployment")
         return pool
 
     def close(self) -> None:
@@ -79,8 +102,10 @@ def read_server(text: str) -> tuple[str, str]:
             raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY} in it")
     else:
         check_id("deployment", deployment)
-    if parse_address(url.replace(ANY, "x")).scheme != "http":
-        raise ValueError(f"{text[:80]!a}: must be http, since models are near")
+    try:
+        read_app_address(url.replace(ANY, "x"))
+    except ValueError as error:
+        raise ValueError(f"{text[:80]!a} {error}") from None
     return deployment, url
 
 

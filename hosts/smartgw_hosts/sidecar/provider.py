@@ -1,8 +1,10 @@
-"""An app that needs a key of its own, such as a model at a provider's (contract 14.23).
+"""Applies the upstream options of a host: TLS trust, Host header, base path and header files.
 
-The host puts the key into each request, so that no gateway ever holds it.
+Header files let a host add an API key to each request, so that no gateway holds it (contract
+14.23).
 """
 
+import copy
 import logging
 import re
 import ssl
@@ -13,6 +15,7 @@ from typing import Final
 
 from smartgw_hosts.http.syntax import is_token, name_as_read
 from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.sidecar.options import AppAddress
 
 FRESH_SECONDS: Final = 1.0
 """Age at which a file is read again."""
@@ -21,6 +24,10 @@ _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
 _PRIVATE: Final = (b"x-smartgw-", b"x-forwarded-", b"forwarded", b"x-real-ip", b"via", b"cookie")
 """What the names of fields begin with that tell of the platform and its callers."""
+_PARENT_SEGMENT: Final = re.compile(
+    rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
+)
+"""A `..` segment, in every spelling that some server resolves."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,29 +80,111 @@ class FieldFile:
 
 
 class Provider:
-    """How requests are changed for the app at an address.
+    """How a host connects to the app at an address, and how it changes requests for that app.
 
-    An app at an https address is somebody else's. It gets its own name in Host, and learns nothing
-    of callers.
+    Args:
+        fields: headers whose values are read from files.
+        host_header: the Host header to send instead of the client's.
+        pinned_keys: SHA-256 hashes of public keys. An https app must have one of these keys, and
+            its certificate is not verified.
+        ca_file: PEM certificates that replace the system's CAs.
+        check: path and query of the health check.
+        probe_host_header: warn if the app accepts only local names in the Host header.
 
-    Attributes:
-        tls: verifies it by the system's authorities, None for http.
+    Raises:
+        OSError: `ca_file` cannot be read or contains no certificates.
     """
 
-    def __init__(self, address: Address, fields: Iterable[FieldFile]) -> None:
+    def __init__(
+        self,
+        address: Address,
+        fields: Iterable[FieldFile] = (),
+        *,
+        host_header: str | None = None,
+        pinned_keys: Iterable[bytes] = (),
+        ca_file: Path | None = None,
+        check: str | None = None,
+        probe_host_header: bool = False,
+    ) -> None:
         self._fields = {name_as_read(field.name): field for field in fields}
-        self._host = b"Host: " + address.authority.removesuffix(":443").encode()
-        self.tls = ssl.create_default_context() if address.scheme == "https" else None
+        self._host_header = host_header
+        self._probe_host_header = probe_host_header
+        self.pinned_keys = frozenset(pinned_keys)
+        self.check = check
+        self._private_trust = bool(self.pinned_keys or ca_file)
+        self._context: ssl.SSLContext | None = None
+        if self.pinned_keys:
+            self._context = unverified_tls()
+        elif ca_file is not None:
+            self._context = ssl.create_default_context(cafile=ca_file)
+        self._set_address(address)
+
+    def _set_address(self, address: Address) -> None:
+        if not isinstance(address, AppAddress):
+            address = AppAddress(address.scheme, address.host, address.port)
+        https = address.scheme == "https"
+        if https and self._context is None:
+            self._context = ssl.create_default_context()
+        self.address: AppAddress = address
+        self.tls = self._context if https else None
+        self.own_host = self._host_header or address.authority.removesuffix(
+            ":443" if https else ":80"
+        )
+        # An https server is assumed to be somebody else's and learns nothing about callers. A
+        # pinned key or private CA marks the user's own app, whose logins need cookies, unless the
+        # host logs in on behalf of the callers.
+        self._third_party = https and (bool(self._fields) or not self._private_trust)
+        self._replaces_host = self._third_party or self._host_header is not None
+        self.changes_requests = self._replaces_host or bool(self._fields or address.base_path)
+
+    @property
+    def probes_host_header(self) -> bool:
+        """Whether to test how the app treats the client's Host header."""
+        return self._probe_host_header and not self._replaces_host
+
+    def for_server(self, address: Address) -> "Provider":
+        """Return the same options for another server."""
+        other = copy.copy(self)
+        other._set_address(address)
+        return other
+
+    def file_headers(self, now: float) -> list[bytes]:
+        """Return the header lines whose values come from files."""
+        return [field.line(now) for field in self._fields.values()]
 
     def changed(self, head: bytes, now: float) -> bytes:
         """Return a request head as the app gets it. Both end with the empty line."""
+        if not self.changes_requests:
+            return head
         first, *lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
-        kept, foreign = [first], self.tls is not None
+        if self.address.base_path:
+            first = _below(self.address.base_path.encode(), first)
+        kept = [first]
         for line in lines:
             name = name_as_read(line.partition(b":")[0])
-            if foreign and name == b"host":
-                kept.append(self._host)
-            elif name not in self._fields and not (foreign and name.startswith(_PRIVATE)):
+            if self._replaces_host and name == b"host":
+                kept.append(b"Host: " + self.own_host.encode())
+            elif name not in self._fields and not (self._third_party and name.startswith(_PRIVATE)):
                 kept.append(line)
-        kept += [field.line(now) for field in self._fields.values()]
+        kept += self.file_headers(now)
         return b"\r\n".join(kept) + b"\r\n\r\n"
+
+
+def unverified_tls() -> ssl.SSLContext:
+    """Return a context that accepts any certificate. The caller must check the server's key."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _below(base_path: bytes, request_line: bytes) -> bytes:
+    """Return a request line with its path below `base_path`."""
+    method, _, rest = request_line.partition(b" ")
+    target, _, version = rest.rpartition(b" ")
+    if target == b"*":
+        return request_line
+    path, question, query = target.partition(b"?")
+    # Escaping turns `..` into an ordinary name, so that a client cannot leave the base path.
+    path = _PARENT_SEGMENT.sub(rb"\1%252E%252E", b"/" + path.removeprefix(b"/"))
+    return b"%b %b %b" % (method, base_path + path + question + query, version)

@@ -47,7 +47,7 @@ class Sidecar:
         raw: relay bytes unparsed after the first challenge, without the guard.
         http2: the app speaks HTTP/2. Its bytes are relayed in the same way.
         deployments: the servers of deployments of models, see `DeploymentPool`.
-        provider: adds the app's key to requests of HTTP/1.1, and speaks TLS to it (14.23).
+        provider: the upstream options, such as TLS, the Host header and the health check.
     """
 
     def __init__(

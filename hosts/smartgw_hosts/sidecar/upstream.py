@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import math
 import os
 import select
 import socket
@@ -32,8 +33,16 @@ from smartgw_hosts.http.heads import (
     ResponseHead,
     parse_response,
 )
+from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.sidecar.checks import (
+    FOREIGN_HOST,
+    HOST_REJECTIONS,
+    health_failure,
+    host_header_advice,
+)
+from smartgw_hosts.sidecar.options import format_pinned_key
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.replies import ANSWER_FIELD
 from smartgw_hosts.tasks import wait_at_most
@@ -50,6 +59,12 @@ LOOK_AWAY: Final = 0.1
 """The same while it takes none, so that it serves as soon as it is back."""
 FAR: Final = 10
 """Both are so many times longer for a provider, which is not ours to keep busy."""
+CHECK_INTERVAL: Final = 2.0
+"""Seconds between health checks."""
+CHECK_STREAK: Final = 2
+"""Consecutive check results that change the app's state, as for URLs in rules (contract 15.10)."""
+PROBE_INTERVAL: Final = 60.0
+"""Minimum seconds between two tests of whether the app rejects a Host header."""
 HEADS: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER: Final = 65_536
@@ -58,7 +73,10 @@ BUFFER: Final = 65_536
 BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's, which adds fields of its own to a head that it has let through."""
 
-TRUST_REMEDY: Final = "correct its URL, or name its authority in SSL_CERT_FILE"
+TRUST_REMEDY: Final = (
+    "pin its key with --upstream-key (--check prints the value), or, if the certificate is for "
+    "the hostname in the URL, name its CA with --upstream-ca"
+)
 
 _log = logging.getLogger(__name__)
 _P = TypeVar("_P", bound=asyncio.Protocol)
@@ -288,6 +306,8 @@ class AppConnection(asyncio.Protocol):
             client, self._client = self._client, None
             client.on_switch(raw, response, self._input[self._at :])
             return False
+        if response.status in HOST_REJECTIONS:
+            self._pool.suspect_host_header(self._request.authority.decode("latin-1"))
         if response.status >= 200:
             self._body = body_of(response.length)
             self._until_close = response.length == UNTIL_CLOSE
@@ -395,10 +415,18 @@ async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTra
     return frame[3] == 4
 
 
+class KeyMismatch(OSError):
+    """The app's public key is not one of the pinned keys."""
+
+
 def _fault_of(error: OSError) -> str:
     """Return why no connection to the app was made, and what to do."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"has no valid certificate ({error.verify_message}): {TRUST_REMEDY}"
+    if isinstance(error, KeyMismatch):
+        return f"{error}: if the key was replaced on purpose, update --upstream-key"
+    if isinstance(error, PermissionError):
+        return "cannot be reached (permission denied): give this user access to it"
     refused = isinstance(error, ConnectionRefusedError)
     what = "refuses connections" if refused else "cannot be reached"
     return f"{what}: waiting for it; start it, or correct its URL"
@@ -408,7 +436,8 @@ class AppPool:
     """The connections to the app at `host`, `port`.
 
     Attributes:
-        up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set.
+        up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set. With a
+            health check, it also passes that check.
         on_change: called with `up` when it changes (contract 3.7).
         seen: set after the first result of `watch`.
         provider: changes the requests, or None.
@@ -423,6 +452,10 @@ class AppPool:
         self.provider = provider
         self.tls = None if provider is None else provider.tls
         self._http2 = http2
+        self._checked = provider is not None and provider.check is not None
+        self._address = Address("http", host, port) if provider is None else provider.address
+        self._suspected_host = ""
+        self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
         self._resolver = CachingResolver()
         self.up = True
         self.on_change: Callable[[bool], None] = lambda _: None
@@ -445,6 +478,8 @@ class AppPool:
     def take(self) -> AppConnection | None:
         """Return the most recently used idle connection that is still open, or None."""
         self.prune()
+        if self._checked and not self.up:
+            return None
         while self._idle:
             connection = self._idle.pop()
             if connection.alive:
@@ -454,6 +489,8 @@ class AppPool:
 
     async def connect(self) -> AppConnection:
         """Open a new connection. Raises OSError, including TimeoutError."""
+        if self._checked and not self.up:
+            raise ConnectionRefusedError("the app fails its health check")
         _, connection = await self.dial(lambda: AppConnection(self))
         return connection
 
@@ -462,29 +499,99 @@ class AppPool:
         began = time.monotonic()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                made = await self._resolver.connect(make, self.host, self.port, self.tls)
+                made = await self._open_transport(make)
         except OSError as error:
             # One that began before the app was back says nothing of it.
             if error.errno not in _OWN_FAULTS and self._connected_at < began:
                 self._turn(_fault_of(error))
             raise
         self._connected_at = time.monotonic()
-        if not self._http2:
+        if not self._http2 and not self._checked:
             self._turn("")
         return made
 
+    async def _open_transport(self, make: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+        provider = self.provider
+        if provider is not None and provider.address.socket:
+            loop = asyncio.get_running_loop()
+            return await loop.create_unix_connection(make, provider.address.socket)
+        transport, protocol = await self._resolver.connect(make, self.host, self.port, self.tls)
+        if provider is not None and self.tls is not None and provider.pinned_keys:
+            tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")
+            key = None if tls is None else key_hash(tls)
+            if key not in provider.pinned_keys:
+                transport.abort()
+                if key is None:
+                    raise ConnectionResetError("the app's public key cannot be read")
+                raise KeyMismatch(f"has the key {format_pinned_key(key)}, which is not pinned")
+        return transport, protocol
+
     async def watch(self) -> None:
         """Check repeatedly whether the app accepts connections, while there are no requests."""
+        if self._checked:
+            await self._watch_health()
         times = 1 if self.tls is None else FAR
         while True:
             if not self.up or time.monotonic() - self._connected_at >= times * LOOK:
                 with contextlib.suppress(OSError):
                     await (self._try_http2() if self._http2 else self._try())
                 self.seen.set()
+            await self._probe_host_header()
             self._gone.clear()
             if self.up:
                 await wait_at_most(self._gone, LOOK)
             await asyncio.sleep(times * LOOK_AWAY)
+
+    async def _watch_health(self) -> None:
+        """Run the health check forever. The app gets no requests before its first result."""
+        assert self.provider is not None
+        if not self.seen.is_set():
+            self.up = False
+            self.on_change(False)
+        streak = 0
+        while True:
+            try:
+                failure = await health_failure(self.dial, self.provider)
+            except OSError as error:
+                if error.errno in _OWN_FAULTS:
+                    await asyncio.sleep(CHECK_INTERVAL)
+                    continue
+                failure = _fault_of(error)
+            streak = streak + 1 if self.up == bool(failure) else 0
+            if not self.seen.is_set():
+                streak = 0
+                if failure:
+                    _log.warning("app at %s %s", self._address, failure)
+                else:
+                    self.up = True
+                    self.on_change(True)
+                self.seen.set()
+            elif streak >= CHECK_STREAK:
+                streak = 0
+                self._turn(failure)
+            await self._probe_host_header()
+            await asyncio.sleep(CHECK_INTERVAL)
+
+    def suspect_host_header(self, host: str = FOREIGN_HOST) -> None:
+        """Have `watch` test whether the app rejects this Host header, and log the fix if so."""
+        now = time.monotonic()
+        if now >= self._next_probe:
+            self._next_probe = now + PROBE_INTERVAL
+            self._suspected_host = host
+            self._gone.set()
+
+    async def _probe_host_header(self) -> None:
+        if not self._suspected_host or not self.up:
+            return
+        assert self.provider is not None
+        host = self._suspected_host
+        self._suspected_host = ""
+        with contextlib.suppress(OSError):
+            if advice := await host_header_advice(self.dial, self.provider, host):
+                self._next_probe = math.inf
+                _log.warning("app at %s %s", self._address, advice)
+            elif host == FOREIGN_HOST:
+                self._next_probe = -math.inf
 
     async def _try(self) -> None:
         self.keep(await self.connect())
@@ -502,12 +609,11 @@ class AppPool:
         if self.up == (not fault):
             return
         self.up = not fault
-        address = Address("http" if self.tls is None else "https", self.host, self.port)
         if self.up:
-            _log.info("app at %s is back", address)
+            _log.info("app at %s is back", self._address)
         else:
             self._gone.set()
-            _log.warning("app at %s %s", address, fault)
+            _log.warning("app at %s %s", self._address, fault)
         self.on_change(self.up)
 
     def keep(self, connection: AppConnection) -> None:

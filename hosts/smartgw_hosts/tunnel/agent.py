@@ -68,7 +68,7 @@ class TunnelAgent:
         guard: refuses writes for apps of other clusters (contract 4.8).
         http2: the app speaks HTTP/2, as gRPC needs it.
         deployments: the servers of deployments of models, see `DeploymentPool`.
-        provider: adds the app's key to requests of HTTP/1.1, and speaks TLS to it (14.23).
+        provider: the upstream options, such as TLS, the Host header and the health check.
 
     Raises ValueError for values that every gateway would refuse.
     """

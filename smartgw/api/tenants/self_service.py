@@ -95,6 +95,21 @@ def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
             "use an https URL, or one of your apps as the upstream"
         )
         raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+    # Servers in an allowed network may trust a Host header such as localhost.
+    if added := _host_headers(after, app_id) - _host_headers(before, app_id):
+        message = f"only the operator can set host_header for {min(added)[0]}"
+        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+
+
+def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
+    """Return each URL that has a `host_header`, with that value."""
+    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    return {
+        (url, upstream["host_header"])
+        for upstream in upstreams.values()
+        if upstream.get("host_header")
+        for url in upstream.get("urls") or ()
+    }
 
 
 def _plain_urls(desired: Desired, app_id: str) -> set[str]:

@@ -14,6 +14,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
@@ -222,18 +223,22 @@ class Dialler:
         pinned: bytes | None,
         networks: Networks | None = None,
         tenant: str = "",
+        ca: str | None = None,
     ) -> UpstreamConnection:
         """Open a connection to an address that is no host's (contract 15.9).
 
         With `pinned`, the server must have the key with this hash instead of a valid certificate.
-        See `allowed` for `networks`. Raises ConnectFailed: nothing was sent.
+        `ca` has PEM certificates that replace the default CAs. See `allowed` for `networks`.
+        Raises ConnectFailed: nothing was sent.
         """
 
         def allowed(found: Sequence[str]) -> Sequence[str]:
             return self.allowed(url, found, networks)
 
         async def connect(ip: str, proven: Proven) -> UpstreamConnection:
-            tls = self.tls_for_urls(pinned) if url.https else None
+            tls = None
+            if url.https:
+                tls = self.tls_for_urls(pinned) if ca is None else _tls_for_ca(ca)
             connection = self._connection(self._host_names, None, proven)
             try:
                 transport = await self._open(connection, ip, url.port, tls, url.host)
@@ -508,6 +513,17 @@ class Dialler:
             context.set_alpn_protocols(["http/1.1"])
             self._url_tls[pinned is not None] = context
         return context
+
+
+@lru_cache(maxsize=256)
+def _tls_for_ca(ca: str) -> ssl.SSLContext:
+    """Return a TLS context that trusts only these PEM certificates."""
+    try:
+        context = ssl.create_default_context(cadata=ca)
+    except ssl.SSLError:
+        raise AddressRefused("`ca` is not a well-formed PEM file") from None
+    context.set_alpn_protocols(["http/1.1"])
+    return context
 
 
 def url_owner(tenant: str) -> str:

@@ -492,6 +492,7 @@ class HostPool(ExchangePool):
 
     __slots__ = (
         *("_endpoint", "address", "entries", "fault", "http2", "key", "suspect", "url"),
+        "host_header",
         "weight",
     )
 
@@ -502,6 +503,7 @@ class HostPool(ExchangePool):
         self.weight = host.weight
         self.http2 = host.http2
         self.url = host.url
+        self.host_header = None if host.urls is None else host.urls.host_header
         self.fault = ""
         self.entries: list[HostEntry] = []
         self.suspect = False

@@ -37,13 +37,14 @@ class UrlPool(HostPool):
         used: monotonic time of the last request or check.
     """
 
-    __slots__ = ("_path", "_pinned", "_tenant", "health", "networks", "used")
+    __slots__ = ("_ca", "_path", "_pinned", "_tenant", "health", "networks", "used")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         assert host.url is not None
         assert host.urls is not None
         self._pinned, self._path = host.urls.key, host.urls.check
+        self._ca = host.urls.ca
         self.networks = host.networks
         self._tenant = host.tenant
         self.health = UrlHealth()
@@ -60,7 +61,7 @@ class UrlPool(HostPool):
         assert self.url is not None
         try:
             connection = await self.pools.dialler.dial_url(
-                self.url, self._pinned, self.networks, self._tenant
+                self.url, self._pinned, self.networks, self._tenant, ca=self._ca
             )
         except ConnectFailed as failed:
             self.fault = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
@@ -98,7 +99,7 @@ class UrlPool(HostPool):
             pass
         else:
             via = "" if self.networks is None else self.pools.dialler.tenant_via.decode() + "\r\n"
-            head = _CHECK % (self._path, url.authority, via)
+            head = _CHECK % (self._path, self.host_header or url.authority, via)
             good = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
         if self.health.checked(good):
             text = f"{self.host_id} {'passes' if good else 'fails'} its checks"

@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -15,11 +16,13 @@ import pytest
 
 from smartgw.cli import main
 from smartgw.cli.join import label_of
+from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.tokens import read_join
 from tests.support.cli.host import host
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.rules_clusters import TlsServer
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import node_example, over_tls
@@ -76,6 +79,23 @@ def test_it_dials_a_gateway_that_proves_the_pinned_key(place: Place, tmp_path: P
         wait_until(lambda: place.serves(hostname))
         process.terminate()
         assert process.wait() == 0
+
+
+def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -> None:
+    """12.4: a pinned key, a base path, the Host header and a health check."""
+    key = tmp_path / "nas.seed"
+    hostname = place.enrol("nas", key)
+    app = TlsServer(tmp_path, new_authority("private", "localhost", time.time()))
+    with host(
+        *(f"https://127.0.0.1:{app.upstream.port}/base", "--upstream-key", app.key),
+        *("--host-header", "nas.lan", "--upstream-check", "/healthz"),
+        *("--app", "nas", "--id", "nas", "--key", str(key)),
+        *("--tunnel", place.url, "--pin", place.pin),
+    ):
+        wait_until(lambda: place.serves(hostname))
+    app.upstream.close()
+    seen = {(request.raw_target, request.one("host")) for request in app.upstream.requests}
+    assert seen == {(b"/healthz", "nas.lan"), (b"/base/", "nas.lan")}
 
 
 def test_a_check_says_what_is_wrong(

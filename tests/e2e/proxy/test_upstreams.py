@@ -15,6 +15,7 @@ import pytest
 
 from smartgw.proxy.upstreams import changes_nothing
 from smartgw.rules.weights import upstreams_of
+from smartgw_certs.local import new_authority
 from tests.support.faulty_networks import answering_as, arrived
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.rules_clusters import FAR, Ruled, TlsServer, explained
@@ -274,6 +275,34 @@ def test_an_address_gets_its_own_host_and_path(two: Ruled, tmp_path: Path) -> No
         assert fields["x-forwarded-host"] == hostname
         assert [name for name in fields if name.startswith("x-smartgw-")] == []
     assert server.upstream.errors == []
+
+
+def test_a_url_with_its_own_ca_and_host_header(two: Ruled, tmp_path: Path) -> None:
+    """15.9, 15.11: the options apply to checks too, and not to other users of the same URL."""
+    authority = new_authority("private", FAR, time.time())
+    server = TlsServer(tmp_path, authority)
+    trusting = {"urls": [server.url], "ca": authority.root.decode()}
+    ask = two.gateways["c1"].ask
+    requests = server.upstream.requests
+    assert ask(two.sent_to({**trusting, "host_header": "a.lan", "check": "/up"})).status == 200
+    wait_until(lambda: any(request.raw_target == b"/up" for request in requests))
+    assert {request.one("host") for request in requests} == {"a.lan"}
+    assert ask(two.sent_to(trusting)).status == 200
+    assert server.url.removeprefix("https://") in {request.one("host") for request in requests}
+    assert ask(two.sent_to({"urls": [server.url]})).status == 502
+    assert ask(two.sent_to({**trusting, "ca": two.authority.root.decode()})).status == 502
+    app = two.app("c1")
+    two.put(app, {"tenant": "acme"})
+    for wrong in (
+        {"ca": "/etc/ssl/ca.pem"},
+        {"host_header": "a\r\nX: y"},
+        {"urls": ["unix:/run/app.sock"]},
+    ):
+        rules = {"upstreams": {"far": trusting | wrong}}
+        status, body = two.gateways["c1"].internal(f"/api/v3/apps/{app}/rules", "PUT", rules)
+        assert 400 <= status < 500
+        assert f"/upstreams/far/{next(iter(wrong))}".encode() in body
+    server.upstream.close()
 
 
 FAULTS = {"name": "mismatch", "expired": "has expired", "key": "another key", "none": ""}

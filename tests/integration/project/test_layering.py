@@ -25,6 +25,7 @@ from tests.support.paths import REPO
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
     "smartgw.peers.certificate": {"cryptography"},
+    "smartgw.rules.upstreams": {"cryptography"},
     "smartgw.admission.store_places": {"redis"},
     "smartgw.cli.completion": {"shtab"},
     "smartgw.cli.top": {"textual"},

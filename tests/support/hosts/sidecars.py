@@ -12,6 +12,7 @@ import pytest
 from smartgw_hosts.sidecar import http, upstream
 from smartgw_hosts.sidecar import raw as raw_module
 from smartgw_hosts.sidecar import server as sidecar_module
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.write_guard import WriteGuard
 from tests.support.gateway import wait_until
@@ -86,6 +87,7 @@ def sidecar(
     guarded: tuple[Sequence[str], Sequence[str]] | None = None,
     on_app: Callable[[bool], None] | None = None,
     deployments: Mapping[str, str] | None = None,
+    provider: Provider | None = None,
 ) -> Iterator[Running]:
     """In front of 127.0.0.1:`to`; afterwards nothing of it is left, or the test fails.
 
@@ -109,6 +111,7 @@ def sidecar(
             guard=guard,
             on_app=on_app,
             deployments=deployments,
+            provider=provider,
         )
         await made.start()
         if guard is not None:

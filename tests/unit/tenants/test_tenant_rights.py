@@ -142,6 +142,11 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "http login": (app(), rules(plugins=[PLAIN_LOGIN]), "not_allowed"),
     "existing http login": (app() | rules(plugins=[PLAIN_LOGIN]), rules(plugins=[PLAIN_LOGIN]), OK),
     "http upstream": (app(), rules(upstreams={"u": {"urls": ["http://a/"]}}), "not_allowed"),
+    "host header": (
+        app(),
+        rules(upstreams={"u": {"urls": ["https://a/"], "host_header": "localhost"}}),
+        "not_allowed",
+    ),
     "https upstream": (app(), rules(upstreams={"u": {"urls": ["https://a/"]}}), OK),
     "delete app with its rules": (app() | rules(), deleted(app() | rules()), OK),
     "delete app but not its rules": (app() | rules(), deleted(app()), "in_use"),

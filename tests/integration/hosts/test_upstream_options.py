@@ -1,0 +1,216 @@
+"""12.4: the upstream options of a host, against real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from smartgw import cli
+from smartgw.cli.host_check import CheckResult, check_app
+from smartgw_certs.local import new_authority
+from smartgw_hosts.sidecar import checks, upstream
+from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
+from smartgw_hosts.sidecar.provider import FieldFile, Provider
+from tests.support.gateway import wait_until
+from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.rules_clusters import TlsServer
+from tests.support.upstreams import Connection, Request, Upstream, each, serve
+
+
+def get(running: Running, target: str = "/", headers: str = "") -> int:
+    with running.connect() as client:
+        client.send(f"GET {target} HTTP/1.1\r\nHost: shop.example\r\n{headers}\r\n".encode())
+        return client.answer("GET").status
+
+
+def checked(provider: Provider) -> CheckResult:
+    return asyncio.run(check_app(provider, http2=False))
+
+
+def local_only(connection: Connection, request: Request) -> None:
+    local = request.one("host") == "localhost"
+    connection.reply(b"", "200 OK" if local else "403 Forbidden")
+
+
+@pytest.fixture
+def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(checks, "CHECK_TIMEOUT", 0.5)
+
+
+@pytest.fixture
+def tls_app(tmp_path: Path) -> Iterator[TlsServer]:
+    """An https app at localhost with a certificate from a private CA, which is in ca.pem."""
+    authority = new_authority("private", "localhost", time.time())
+    (tmp_path / "ca.pem").write_bytes(authority.root)
+    server = TlsServer(tmp_path, authority)
+    yield server
+    server.upstream.close()
+
+
+def test_an_app_that_rejects_the_host_header_is_recognized(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with closing(Upstream(each(local_only))) as app:
+        address = read_app_address(app.address)
+        plain = Provider(address, probe_host_header=True)
+        with sidecar(app.port, provider=plain, on_app=lambda _: None) as running:
+            assert get(running) == 403
+            wait_until(lambda: "'shop.example' with status 403" in caplog.text)
+        assert "--host-header localhost" in caplog.text
+        assert "--host-header localhost" in checked(plain).text
+
+        fixed = Provider(address, host_header="localhost", probe_host_header=True)
+        assert "--host-header" not in checked(fixed).text
+        with sidecar(app.port, provider=fixed) as running:
+            assert get(running, headers="X-Forwarded-Host: shop.example\r\n") == 200
+        assert app.requests[-1].one("x-forwarded-host") == "shop.example"
+
+
+def test_an_app_that_rejects_every_request_gets_no_host_header_advice() -> None:
+    forbidden = each(lambda connection, _: connection.reply(b"", "403 Forbidden"))
+    with closing(Upstream(forbidden)) as app:
+        provider = Provider(read_app_address(app.address), probe_host_header=True)
+        assert "--host-header" not in checked(provider).text
+
+
+def test_a_pinned_key_replaces_certificate_verification(tls_app: TlsServer) -> None:
+    port = tls_app.upstream.port
+    address = read_app_address(f"https://127.0.0.1:{port}")
+    assert checked(Provider(address)).remedy.endswith(f"--upstream-key {tls_app.key}")
+
+    wrong = Provider(address, pinned_keys=[bytes(32)])
+    assert "not pinned" in checked(wrong).text
+    with sidecar(port, provider=wrong) as running:
+        assert get(running) == 502
+    assert tls_app.upstream.requests == []
+
+    pinned = Provider(address, pinned_keys=[bytes(32), read_pinned_key(tls_app.key)])
+    with sidecar(port, provider=pinned) as running:
+        assert get(running, headers="Cookie: session=1\r\n") == 200
+    (request,) = tls_app.upstream.requests
+    assert (request.one("cookie"), request.one("host")) == ("session=1", "shop.example")
+
+
+@pytest.mark.parametrize(("name", "status"), [("localhost", 200), ("127.0.0.1", 502)])
+def test_a_private_ca_still_verifies_the_hostname(
+    tls_app: TlsServer, tmp_path: Path, name: str, status: int
+) -> None:
+    address = read_app_address(f"https://{name}:{tls_app.upstream.port}")
+    provider = Provider(address, ca_file=tmp_path / "ca.pem")
+    with sidecar(address.port, provider=provider) as running:
+        running.sidecar.pool.host = name
+        assert get(running) == status
+
+
+@pytest.mark.usefixtures("fast_checks")
+@pytest.mark.parametrize("failure", ["status", "frozen"])
+def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
+    healthy = threading.Event()
+    reported: list[bool] = []
+
+    def respond(connection: Connection, request: Request) -> None:
+        if healthy.is_set() or request.raw_target != b"/healthz":
+            connection.reply()
+        elif failure == "status":
+            connection.reply(b"", "503 Loading")
+
+    with closing(Upstream(each(respond))) as app:
+        provider = Provider(read_app_address(app.address), check="/healthz")
+        with sidecar(app.port, provider=provider, on_app=reported.append) as running:
+            assert get(running, "/early") == 502
+            assert reported == [False]
+            healthy.set()
+            wait_until(lambda: get(running) == 200 and reported[-1])
+            healthy.clear()
+            wait_until(lambda: not reported[-1])
+            assert get(running, "/late") == 502
+        assert "fails its health check" in checked(provider).text
+        assert {request.raw_target for request in app.requests} == {b"/", b"/healthz"}
+
+
+@pytest.mark.usefixtures("fast_checks")
+def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("secret")
+    header = "x-smartgw-deployment: canary\r\n"
+    with closing(Upstream(serve)) as app, closing(Upstream(each(local_only))) as canary:
+        provider = Provider(
+            read_app_address(app.address),
+            [FieldFile(b"Authorization", tmp_path / "key")],
+            host_header="localhost",
+            check="/healthz",
+        )
+        servers = {"canary": f"{canary.address}/base"}
+        with sidecar(
+            app.port, provider=provider, deployments=servers, on_app=lambda _: None
+        ) as running:
+            wait_until(lambda: get(running, "/v1", header) == 200)
+            assert {one.raw_target for one in canary.requests} == {b"/healthz", b"/base/v1"}
+            assert {one.one("authorization") for one in canary.requests} == {"Bearer secret"}
+            canary.script = each(lambda connection, _: connection.reply(b"", "503 Loading"))
+            wait_until(lambda: get(running, "/v1", header) == 502)
+            wait_until(lambda: get(running) == 200)
+
+
+def test_an_app_on_a_unix_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # The absolute path may be too long for a socket.
+    provider = Provider(read_app_address("unix:app.sock:/base"))
+    with socket.socket(socket.AF_UNIX) as listener, sidecar(1, provider=provider) as running:
+        assert get(running) == 502
+        listener.settimeout(30)
+        listener.bind("app.sock")
+        listener.listen()
+        with running.connect() as client:
+            client.send(b"GET /x HTTP/1.1\r\nHost: a\r\n\r\n")
+            with listener.accept()[0] as app:
+                assert app.recv(4096).startswith(b"GET /base/x HTTP/1.1\r\nHost: a\r\n")
+                app.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
+                assert client.answer("GET").status == 204
+
+
+@pytest.mark.parametrize(
+    ("target", "sent"),
+    [
+        (b"/", b"/api/"),
+        (b"*", b"*"),
+        (b"/a..b/%2F?x=/../", b"/api/a..b/%2F?x=/../"),
+        (b"/../../admin", b"/api/%252E%252E/%252E%252E/admin"),
+        (b"/%2e%2E%2fadmin", b"/api/%252E%252E%2fadmin"),
+        (b"/..;/admin", b"/api/%252E%252E;/admin"),
+        (b"/a\\..\\..", b"/api/a\\%252E%252E\\%252E%252E"),
+    ],
+)
+def test_a_client_cannot_leave_the_base_path(target: bytes, sent: bytes) -> None:
+    provider = Provider(read_app_address("http://127.0.0.1:1/api/"))
+    head = b"OPTIONS %b HTTP/1.1\r\nHost: a\r\n\r\n"
+    assert provider.changed(head % target, now=0) == head % sent
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        ("http://a:1/x/../y", "plain base path"),
+        ("http://a:1/x?y", "plain base path"),
+        ("unix:", "socket file"),
+        ("http://a:1 --host-header a/b", "must be a hostname"),
+        ("http://a:1 --host-header a --raw", "--host-header cannot be used with --raw"),
+        ("http://a:1/x --http2", "a base path cannot be used with --http2"),
+        ("http://a:1 --upstream-check /x --http2", "cannot be used with --http2"),
+        ("http://a:1 --upstream-ca ca.pem", "https URL"),
+        ("https://a --upstream-key abc", "sha256//"),
+        ("https://a --field-file A=key --deployment b=https://b", "separate host"),
+    ],
+)
+def test_options_that_cannot_be_honored_are_rejected(
+    argv: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        cli.main(["host", *argv.split()])
+    assert message in " ".join(capsys.readouterr().err.split())
