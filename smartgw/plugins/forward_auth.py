@@ -17,7 +17,7 @@ from smartgw.rules.document import UpstreamUrl
 from smartgw.rules.paths import may_have_dots
 from smartgw.rules.routed import PluginAnswer, Routed
 from smartgw.tenants.egress import Networks
-from smartgw.transport.headers import VIA
+from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
 from smartgw_hosts.http.syntax import name_as_read
 
 if TYPE_CHECKING:
@@ -39,14 +39,16 @@ _NOT_SENT: Final = frozenset(
         *(b"x-original-method", b"x-original-url"),
     )
 )
+_PROXY_CHALLENGES: Final = (b"proxy-authenticate", b"proxy-authentication-info")
+_RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 
 
 @dataclass(frozen=True)
 class AskService(Ask):
     """Sends a GET request to a login service.
 
-    The result is a `PluginAnswer` with all field lines, or UNAVAILABLE. `networks` limits what
-    the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and name lookups.
+    The result is a `PluginAnswer` with all field lines, or a `ServiceFailure`. `networks` limits
+    what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and name lookups.
     """
 
     url: UpstreamUrl
@@ -55,7 +57,11 @@ class AskService(Ask):
     tenant: str = ""
 
 
-UNAVAILABLE: Final = "unavailable"
+@dataclass(frozen=True)
+class ServiceFailure:
+    """Why a login service gave no usable response. Clients see `cause`, so it has no address."""
+
+    cause: str
 
 
 class ForwardAuthPlugin(Plugin):
@@ -94,6 +100,8 @@ class ForwardAuthPlugin(Plugin):
             lines = without_names(lines, (names,)) + routed.withheld
         lines = without_names(lines, (_NOT_SENT,))
         lines += [line for line in exchange.forwarding if not line.startswith(b"Via:")]
+        if PROXY_CREDENTIAL in request.noted:
+            lines.append(b"Proxy-Authorization: " + request.noted[PROXY_CREDENTIAL])
         lines.append(b"Via: 1.1 " + _NAME)
         lines.append(b"X-Forwarded-Method: " + request.method)
         lines.append(b"X-Forwarded-Uri: " + request.target)
@@ -103,17 +111,25 @@ class ForwardAuthPlugin(Plugin):
         return AskService(self._url, tuple(lines), networks, tenant)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
-        if not isinstance(result, PluginAnswer):
-            return PluginRefusal(Reason.AUTH_UNAVAILABLE)
+        if isinstance(result, ServiceFailure):
+            return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
+        assert isinstance(result, PluginAnswer)
         named = [(name_as_read(line[: line.index(b":")]), line) for line in result.lines]
         if not 200 <= result.status < 300:
             lines = [
-                line for name, line in named if name != b"date" and not ours_in_responses(name)
+                line
+                for name, line in named
+                if name in _PROXY_CHALLENGES or (name != b"date" and not ours_in_responses(name))
             ]
             return PluginAnswer(result.status, tuple(lines), result.body)
         if self._fields:
             told = [line for name, line in named if name in self._fields]
             change_request(exchange, routed, FieldChanges(self._fields, [], told))
         # A service renews its session so.
-        routed.added += [line for name, line in named if name == b"set-cookie"]
+        routed.added += [line for name, line in named if name in _RENEWALS]
+        request = exchange.request
+        if self.of_platform and PROXY_CREDENTIAL in request.noted:
+            # The credential was for the platform, so a tenant's login service must not see it.
+            request.noted = request.noted.copy()
+            del request.noted[PROXY_CREDENTIAL]
         return None

@@ -37,7 +37,11 @@ _PLUGINS: Final = {
         "A Python plugin",
         "The log of the gateway names the file and its error.",
     ),
-    Reason.AUTH_UNAVAILABLE: ("The login service", "Start the service that forward_auth names."),
+    Reason.AUTH_UNAVAILABLE: (
+        "The login service",
+        "Check the service that forward_auth names. The gateway's log has its address and the "
+        "cause.",
+    ),
 }
 """What has failed, and the next step, by the reason of the error."""
 

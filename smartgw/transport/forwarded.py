@@ -23,6 +23,8 @@ from smartgw_hosts.http.heads import HTTP_11, is_token
 MAX_HOPS: Final = 32
 """Maximum number of proxies that are evaluated, the nearest first."""
 _MAX_ELEMENTS_BYTES: Final = 4_096
+# Traefik reports `ws` or `wss` for a WebSocket handshake.
+_SCHEMES: Final = {b"http": b"http", b"https": b"https", b"ws": b"http", b"wss": b"https"}
 
 # An address with a port behind it, as some proxies write it.
 _WITH_PORT: Final = re.compile(r"\[([0-9A-Fa-f:.]+)\](?::[0-9]{1,5})?|([0-9.]+):[0-9]{1,5}")
@@ -73,7 +75,7 @@ class ForwardedHeaders:
         told_scheme, told_host = _at(schemes, place).lower(), _at(hosts, place)
         return (
             client,
-            told_scheme if told_scheme in (b"http", b"https") else scheme,
+            _SCHEMES.get(told_scheme, scheme),
             authority if hostname_of(told_host) is None else told_host,
         )
 

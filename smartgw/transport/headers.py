@@ -41,6 +41,8 @@ FORWARD: Final = NOTED + 6
 LINK: Final = NOTED + 7
 DEPLOYMENT: Final = NOTED + 8
 CHARGE: Final = NOTED + 9
+PROXY_CREDENTIAL: Final = NOTED + 10
+"""Proxy-Authorization, which only a login service gets."""
 # Kinds of request fields that the gateway reads and passes on. REAL_IP comes from trusted proxies
 # only. TRACEPARENT is read by gateways that trace.
 ORIGIN: Final = KEPT
@@ -69,6 +71,7 @@ _READ = {
     b"x-smartgw-link": LINK,
     b"x-smartgw-deployment": DEPLOYMENT,
     b"x-smartgw-charge": CHARGE,
+    b"proxy-authorization": PROXY_CREDENTIAL,
     b"origin": ORIGIN,
     b"access-control-request-method": ASKED_METHOD,
     b"access-control-request-headers": ASKED_NAMES,
@@ -105,7 +108,8 @@ def request_names(removed: Iterable[str], *, traced: bool = False) -> FieldNames
     `removed` names more fields to drop; a `*` at the end matches any rest.
     """
     read = _READ | {b"traceparent": TRACEPARENT} if traced else _READ
-    dropped = HOP_BY_HOP | {name_as_read(name.encode()) for name in removed if name[-1:] != "*"}
+    named = {name_as_read(name.encode()) for name in removed if name[-1:] != "*"}
+    dropped = HOP_BY_HOP.difference(read) | named
     families = (name_as_read(name[:-1].encode()) for name in removed if name[-1:] == "*")
     beginnings = (*RESERVED, *families)
 

@@ -1,6 +1,8 @@
 """Asks login services for the plugin `forward_auth`."""
 
 import asyncio
+import errno
+import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
@@ -10,13 +12,14 @@ import aiohttp
 
 from smartgw.admission.sharing import FairShare
 from smartgw.http_client import GivenAddresses
-from smartgw.plugins.forward_auth import UNAVAILABLE, AskService
+from smartgw.plugins.forward_auth import AskService, ServiceFailure
 from smartgw.rules.routed import PluginAnswer
 from smartgw.tenants.egress import Networks
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialler import Dialler, url_owner
 from smartgw_hosts.http.connection_auth import authenticates_connection
-from smartgw_hosts.http.syntax import LINE_BYTES
+from smartgw_hosts.http.syntax import LINE_BYTES, Bounds
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _SECONDS: Final = 5.0
 _STATUSES: Final = range(200, 600)
@@ -31,6 +34,13 @@ Then = Callable[[Exchange, object], None]
 _Service = tuple[bool, str, int, Networks | None, str, bool]
 """Whether it speaks TLS, its host, its port, the networks that it may be in, the tenant, and
 whether each connection serves only one request."""
+_DEFAULT_BOUNDS: Final = Bounds()
+_LOG_SECONDS: Final = 10.0
+_log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
+
+
+class _ForbiddenAddress(OSError):
+    """The service's address is one that rules may not reach."""
 
 
 class LoginServices:
@@ -44,14 +54,21 @@ class LoginServices:
         self._sessions: dict[_Service, aiohttp.ClientSession] = {}
         self._busy: Counter[_Service] = Counter()
 
-    def ask(self, exchange: Exchange, asked: AskService, then: Then) -> object:
-        """Return None: `then` gets the result later. Return UNAVAILABLE if too many wait."""
+    def ask(
+        self, exchange: Exchange, asked: AskService, then: Then, bounds: Bounds = _DEFAULT_BOUNDS
+    ) -> object:
+        """Return None: `then` gets the result later. Return a failure if too many requests wait.
+
+        `bounds` limits the response head of the service.
+        """
         assert exchange.vhost is not None
         app = exchange.vhost.app_id
         if not self._asked.allows(_MAX_ASKED, exchange.tenant, app):
-            return UNAVAILABLE
+            failure = ServiceFailure("has too many requests waiting")
+            _report(app, asked, failure)
+            return failure
         self._asked.add(exchange.tenant, app)
-        self._start(self._run(exchange, asked, then, app))
+        self._start(self._run(exchange, asked, then, app, bounds))
         return None
 
     async def stop(self) -> None:
@@ -67,19 +84,25 @@ class LoginServices:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _run(self, exchange: Exchange, asked: AskService, then: Then, app: str) -> None:
-        result: object = UNAVAILABLE
+    async def _run(
+        self, exchange: Exchange, asked: AskService, then: Then, app: str, bounds: Bounds
+    ) -> None:
+        private = ""
         service = _service_of(asked)
         self._busy[service] += 1
         try:
             async with asyncio.timeout(_SECONDS):
-                result = await self._get(asked)
+                result = await self._get(asked, bounds)
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
+            cause, private = _diagnose(error, bounds)
+            result = ServiceFailure(cause)
             # aiohttp keeps it in a cycle, and by this frame the client's connection too.
             error.__traceback__ = None
         finally:
             self._asked.remove(exchange.tenant, app)
             self._release(service)
+        if isinstance(result, ServiceFailure):
+            _report(app, asked, result, private)
         then(exchange, result)
 
     def _release(self, service: _Service) -> None:
@@ -92,7 +115,7 @@ class LoginServices:
             oldest = next(key for key in self._sessions if key not in self._busy)
             self._start(self._sessions.pop(oldest).close())
 
-    async def _get(self, asked: AskService) -> object:
+    async def _get(self, asked: AskService, bounds: Bounds) -> PluginAnswer | ServiceFailure:
         url = asked.url
         if ":" in url.host or url.host.replace(".", "").isdigit():
             # aiohttp does not call the resolver for what looks like an IP address, such as 127.1.
@@ -103,24 +126,36 @@ class LoginServices:
             name, _, value = line.partition(b":")
             headers.append((name.decode("ascii"), value.strip(b" \t").decode(errors="replace")))
         session = self._session(asked)
-        async with session.get(str(url), headers=headers, allow_redirects=False) as response:
+        async with session.get(
+            str(url),
+            headers=headers,
+            allow_redirects=False,
+            max_line_size=bounds.field_line,
+            max_field_size=bounds.field_line,
+            # aiohttp's pure Python parser also counts the status line and the empty line.
+            max_headers=bounds.fields + 2,
+        ) as response:
             body = bytearray()
             while part := await response.content.readany():
                 body += part
                 if len(body) > _MAX_BODY:
-                    return UNAVAILABLE
+                    return ServiceFailure(f"sent a body of more than {_MAX_BODY} bytes")
             lines = [b"%b: %b" % field for field in response.raw_headers]
             if response.status not in _STATUSES or b"".join(lines).translate(None, LINE_BYTES):
-                return UNAVAILABLE  # aiohttp is more lenient than apps and clients
+                # aiohttp is more lenient than apps and clients.
+                return ServiceFailure("sent an invalid status or header")
             return PluginAnswer(response.status, tuple(lines), bytes(body))
 
     def _allowed(self, asked: AskService, found: Sequence[str]) -> Sequence[str]:
-        """Return the IP addresses that may be dialled. Raises ValueError or OSError without any."""
+        """Return the IP addresses that may be dialled. Raises OSError without any."""
         dialler = self._dialler
-        permitted = dialler.allowed(asked.url, found, asked.networks)
+        try:
+            permitted = dialler.allowed(asked.url, found, asked.networks)
+        except ValueError as refusal:
+            raise _ForbiddenAddress(str(refusal)) from None
         allowed = [ip for ip in permitted if not dialler.is_own(ip, asked.url.port)]
         if not allowed:
-            raise OSError("it is this gateway itself")
+            raise _ForbiddenAddress("it is this gateway itself")
         return allowed
 
     def _session(self, asked: AskService) -> aiohttp.ClientSession:
@@ -151,6 +186,44 @@ class LoginServices:
         # Behind all others, so that the first is the one that was not used for longest.
         self._sessions[key] = session
         return session
+
+
+def _diagnose(error: Exception, bounds: Bounds) -> tuple[str, str]:
+    """Return the cause of a failure for clients, and further details for the log.
+
+    aiohttp's own messages may quote the URL's query or a header value, so neither text uses them.
+    """
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        reason = getattr(error.certificate_error, "verify_message", "")
+        return "has a certificate that is not trusted", reason
+    if isinstance(error, aiohttp.ClientSSLError):
+        return "failed the TLS handshake", ""
+    cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+    if isinstance(cause, _ForbiddenAddress) or isinstance(error, aiohttp.ClientConnectorDNSError):
+        # One text for both, so that a tenant cannot find out which internal names exist.
+        return "has no address that the gateway may connect to", str(cause)
+    if isinstance(cause, TimeoutError):
+        return f"did not respond within {_SECONDS:g} s", ""
+    if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
+        return "refused the connection", ""
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return "is unreachable", str(cause)
+    if isinstance(error, aiohttp.ClientResponseError):
+        if f"more than {bounds.field_line} bytes" in error.message:
+            return f"sent a header over {bounds.field_line} bytes (limits.field_line_bytes)", ""
+        if "Too many headers" in error.message:
+            return f"sent more than {bounds.fields} headers (limits.fields)", ""
+        return "sent an invalid HTTP response", ""
+    if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
+        return "closed the connection before its response was complete", ""
+    return "could not be asked", type(error).__name__
+
+
+def _report(app: str, asked: AskService, failure: ServiceFailure, private: str = "") -> None:
+    """Log a failure. The URL's path and query are left out, because they may contain a secret."""
+    origin = replace(asked.url, path="")
+    text = f"forward_auth of app {app}: the login service {origin} {failure.cause}"
+    _log(logging.WARNING, f"{app} {failure.cause}", f"{text}: {private}" if private else text)
 
 
 def _service_of(asked: AskService) -> _Service:

@@ -146,7 +146,7 @@ class PluginRunner:
             from smartgw.proxy.plugins.login_services import LoginServices
 
             self._logins = LoginServices(self._dialler)
-        return self._logins.ask(exchange, ask, then)
+        return self._logins.ask(exchange, ask, then, self.head_bounds)
 
     def _tell(self, exchange: Exchange, result: object) -> None:
         """Continue a request with the plugin that asked, unless an error has replaced it."""

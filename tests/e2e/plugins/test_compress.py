@@ -76,7 +76,10 @@ def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
     assert answer.one("content-encoding") == coding
     assert UNPACK[coding](answer.body) == TEXT
     assert len(answer.body) < len(TEXT) / 2
-    assert (answer.one("etag"), answer.one("vary")) == ('W/"a"', "Accept-Encoding")
+    assert (answer.one("etag"), answer.one("vary")) == (
+        f'W/"a-smartgw-{coding}"',
+        "Accept-Encoding",
+    )
     assert not answer.all("accept-ranges")
     assert answer.framing == "chunked" or int(answer.one("content-length")) == len(answer.body)
 
@@ -107,10 +110,32 @@ def test_a_client_that_wants_none(ask: Callable[..., Answer]) -> None:
 def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
     """RFC 9110 9.3.2, 15.4.5: HEAD has the fields of GET, and 304 the ETag that the client has."""
     answer = ask("text.html", BROWSER, method="HEAD")
-    assert (answer.one("content-encoding"), answer.one("etag")) == ("zstd", 'W/"a"')
+    assert (answer.one("content-encoding"), answer.one("etag")) == ("zstd", 'W/"a-smartgw-zstd"')
     assert not answer.all("content-length")
-    answer = ask("text.html", BROWSER, 'If-None-Match: W/"a"')
-    assert (answer.status, answer.one("etag")) == (304, 'W/"a"')
+    for etag in ('W/"a-smartgw-zstd"', '"a"'):
+        answer = ask("text.html", BROWSER, f"If-None-Match: {etag}")
+        assert (answer.status, answer.one("etag")) == (304, etag)
+
+
+@pytest.mark.parametrize(
+    ("method", "name", "sent", "received"),
+    [
+        ("PUT", "If-Match", 'W/"a-smartgw-br"', '"a"'),
+        ("PUT", "If-Match", '"a-smartgw-br"', '"a"'),
+        ("DELETE", "If-Match", '"x", W/"a-smartgw-gzip", W/"y"', '"x", "a", W/"y"'),
+        ("PUT", "If-Match", 'W/"own"', 'W/"own"'),
+        ("PUT", "If", '(<urn:lock> [W/"a-smartgw-br"])', '(<urn:lock> ["a"])'),
+        ("GET", "If-None-Match", 'W/"a-smartgw-gzip"', '"a"'),
+        ("GET", "If-None-Match", 'W/"a-smartgw-br"', 'W/"a-smartgw-br"'),
+        ("GET", "If-Range", 'W/"a-smartgw-gzip"', 'W/"a-smartgw-gzip"'),
+    ],
+)
+def test_the_app_gets_its_own_etags_back(
+    ask: Callable[..., Answer], host: Host, method: str, name: str, sent: str, received: str
+) -> None:
+    """15.13: conditional requests work, but never with a cached copy in another coding."""
+    ask("text.html", "gzip", f"{name}: {sent}", method=method)
+    assert host.upstream.requests[-1].one(name.lower()) == received
 
 
 def test_http2_gets_the_same(plugged: Plugged, host: Host) -> None:

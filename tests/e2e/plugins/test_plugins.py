@@ -307,6 +307,9 @@ def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) 
     host = plugged.app([{"forward_auth": {"url": url}}])
     answer = ask(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (503, "auth_unavailable")
+    causes = ("refused the connection", "has no address that the gateway may connect to")
+    cause = causes[url != "http://127.0.0.1:1"]
+    assert json.loads(answer.body)["error"]["detail"] == f"the login service {cause}"
     assert host.upstream.requests == []
 
 
@@ -320,6 +323,42 @@ def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> 
     refused = ask(plugged, host)
     service.close()
     assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
+
+
+def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -> None:
+    """15.13: the limit is `limits.field_line_bytes`, and the error names it."""
+
+    def grant(connection: Connection, request: Request) -> None:
+        connection.reply(b"", "202 Accepted", "X-Token: " + "t" * int(request.raw_target[1:]))
+
+    service = Upstream(each(grant))
+    answers = []
+    for size in (16_000, 17_000):
+        auth = {"url": f"http://127.0.0.1:{service.port}/{size}", "fields": ["X-Token"]}
+        answers.append(ask(plugged, plugged.app([{"forward_auth": auth}])))
+    service.close()
+    assert got(answers[0])["x-token"] == ["t" * 16_000]
+    assert "limits.field_line_bytes" in json.loads(answers[1].body)["error"]["detail"]
+
+
+def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged) -> None:
+    """15.13: the service gets Proxy-Authorization and may ask for it. The app never sees it."""
+
+    def check(connection: Connection, request: Request) -> None:
+        if request.one("proxy-authorization") == "Basic YTpi":
+            connection.reply(b"", "200 OK", "Proxy-Authentication-Info: nextnonce=2")
+        else:
+            connection.reply(b"", "407 Log In", "Proxy-Authenticate: Basic realm=a")
+
+    service = Upstream(each(check))
+    host = plugged.app([{"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}])
+    refused = ask(plugged, host)
+    passed = ask(plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b")
+    service.close()
+    assert (refused.status, refused.one("proxy-authenticate")) == (407, "Basic realm=a")
+    assert passed.one("proxy-authentication-info") == "nextnonce=2"
+    assert got(passed)["authorization"] == ["Bearer b"]
+    assert "proxy-authorization" not in got(passed)
 
 
 def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:

@@ -6,7 +6,9 @@ import weakref
 from types import SimpleNamespace
 from typing import Any
 
-from smartgw.plugins.forward_auth import UNAVAILABLE, AskService
+import pytest
+
+from smartgw.plugins.forward_auth import AskService, ServiceFailure
 from smartgw.proxy.plugins.login_services import LoginServices
 from smartgw.rules.document import UpstreamUrl
 from tests.support.servers import free_port
@@ -32,8 +34,49 @@ async def test_a_service_that_is_down_keeps_no_request() -> None:
     try:
         services.ask(exchange, asked, lambda _, result: told.set_result(result))
         del exchange
-        assert await told == UNAVAILABLE
+        assert await told == ServiceFailure("refused the connection")
         assert kept() is None
     finally:
         gc.enable()
         await services.stop()
+
+
+@pytest.mark.parametrize(
+    ("response", "https", "cause"),
+    [
+        (b"", False, "closed the connection before its response was complete"),
+        (b"secret\r\n\r\n", False, "sent an invalid HTTP response"),
+        (b"HTTP/1.1 400 Bad\r\n\r\n", True, "failed the TLS handshake"),
+        (
+            b"HTTP/1.1 200 OK\r\n" + b"A: secret\r\n" * 200 + b"\r\n",
+            False,
+            "sent more than 100 headers (limits.fields)",
+        ),
+    ],
+    ids=["closed", "garbage", "no-tls", "many-headers"],
+)
+async def test_the_log_names_the_service_and_the_cause(
+    response: bytes, https: bool, cause: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """15.13: neither the URL's query nor the service's response is logged."""
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65_536)
+        writer.write(response)
+        writer.close()
+
+    dialler: Any = SimpleNamespace(
+        allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
+    )
+    exchange: Any = Asking()
+    services = LoginServices(dialler)
+    told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        asked = AskService(UpstreamUrl(https, "127.0.0.1", port, "/?key=secret"), ())
+        services.ask(exchange, asked, lambda _, result: told.set_result(result))
+        result = await told
+        await services.stop()
+    assert result == ServiceFailure(cause)
+    assert f"127.0.0.1:{port} {cause}" in caplog.text
+    assert "secret" not in caplog.text
