@@ -384,7 +384,11 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         "The app's host closed the connection without an answer.",
     ),
     Reason.UPSTREAM_MALFORMED: ErrorAnswer(
-        502, "Bad Gateway", _U, "http_protocol_error", "The app's answer is malformed."
+        502,
+        "Bad Gateway",
+        _U,
+        "http_protocol_error",
+        "The app's response is invalid, or its headers are too large.",
     ),
     Reason.UPGRADE_FAILED: ErrorAnswer(
         502, "Bad Gateway", _U, "http_upgrade_failed", "The app's upgrade answer is not valid."

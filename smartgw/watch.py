@@ -428,7 +428,7 @@ class ProblemWatch:
             app = None if desired is None else desired.app(app_id)
             return window if app is None or app.limit is None else app.limit
 
-        yield from self.traffic.faults(now, limit_of, suspended)
+        yield from self.traffic.faults(now, limit_of, suspended, self.requests.last_cause)
         yield from self._shadowed(desired)
         yield from self._unreachable()
         counters = self._figures.counters

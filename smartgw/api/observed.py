@@ -668,6 +668,8 @@ def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
             message = "The answer took over a second."
         case reason:
             message = ANSWERS[Reason(reason)].text
+    if request.cause:
+        message += f" Cause: {request.cause}."
     return {
         "request_id": request.request_id,
         "time": rfc3339(request.started + offset),

@@ -502,10 +502,11 @@ class ProxyConfig(Section):
         description="Networks of load balancers whose `X-Forwarded-*` and `Forwarded` fields are "
         "trusted. None by default. Anyone in these networks can claim any client address.",
     )
-    upgrades: Annotated[tuple[FieldName, ...], AfterValidator(unique)] = Field(
+    upgrades: Annotated[tuple[str, ...], AfterValidator(unique)] = Field(
         default=("websocket",),
         description="Protocols that a connection may be upgraded to. The gateway relays their "
-        "bytes unchecked. h2c and TLS are never allowed.",
+        "bytes unchecked. h2c and TLS are never allowed. The request may have any method (GET for "
+        "WebSocket), but no body: with a body, it reaches the app without `Upgrade`.",
     )
     removed_fields: Annotated[tuple[FieldName, ...], AfterValidator(unique)] = Field(
         default=FROM_PROXIES,
@@ -530,7 +531,12 @@ class ProxyConfig(Section):
     @classmethod
     def _never_another_http(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for name in value:
-            if name.lower() in ("h2c", "h2", "http") or name.lower().startswith("tls"):
+            if not re.fullmatch(r"[A-Za-z0-9._+-]{1,64}(/[A-Za-z0-9._+-]{1,64})?", name):
+                refuse(
+                    f"{shown(name)} is not a protocol", 'write one like "websocket" or "SPDY/3.1"'
+                )
+            protocol = name.lower().partition("/")[0]
+            if protocol in ("h2c", "h2", "http") or protocol.startswith("tls"):
                 refuse(f"{shown(name)} would carry requests past the gateway", "remove it")
         return value
 

@@ -23,6 +23,7 @@ class WrongRequest(NamedTuple):
         app_id, host_id, cluster: "" if it got to none.
         sender: the cluster that forwarded it to this one, or "".
         attempts: the hosts and clusters that were tried.
+        cause: why a login service failed, else "".
     """
 
     kind: str
@@ -39,6 +40,7 @@ class WrongRequest(NamedTuple):
     cluster: str
     sender: str
     attempts: int
+    cause: str = ""
 
 
 class RequestBook:
@@ -68,3 +70,8 @@ class RequestBook:
 
         found = (one for kept in self._kinds.values() for one in islice(of(reversed(kept)), most))
         return heapq.nlargest(most, found, key=lambda one: one.started)
+
+    def last_cause(self, kind: str, app_id: str) -> str:
+        """Return the cause of an app's newest request of this kind, or ""."""
+        kept = reversed(self._kinds.get(kind, deque()))
+        return next((one.cause for one in kept if one.app_id == app_id), "")

@@ -44,6 +44,7 @@ _PLUGINS: Final = {
     ),
 }
 """What has failed, and the next step, by the reason of the error."""
+CauseOf = Callable[[str, str], str]
 
 
 @dataclass(slots=True)
@@ -106,13 +107,18 @@ class TrafficWatch:
             self._minute[app_id].refused_at = now
 
     def faults(
-        self, now: float, limit_of: Callable[[str], int], suspended: Callable[[str], bool]
+        self,
+        now: float,
+        limit_of: Callable[[str], int],
+        suspended: Callable[[str], bool],
+        cause_of: CauseOf = lambda kind, app_id: "",
     ) -> Iterator[PartFault]:
         """Yield the faults of apps and clients.
 
         Args:
             limit_of: returns the rate limit of an app.
             suspended: returns whether an app is suspended now.
+            cause_of: returns the latest cause of an error, by reason and app id.
         """
         while now >= self._next:
             self._next += STEP
@@ -129,7 +135,7 @@ class TrafficWatch:
             if (app := self._minute.get(app_id)) is None:
                 continue
             refused = app.errors.get(Reason.APP_SUSPENDED, 0)
-            faults = [*self._judge(app_id, app, now, limit_of)]
+            faults = [*self._judge(app_id, app, now, limit_of, cause_of)]
             if refused and suspended(app_id):
                 facts = {"app": app_id, "refused": refused}
                 subject = Subject(SubjectKind.APP, app_id)
@@ -191,7 +197,12 @@ class TrafficWatch:
     # ---- one app ----
 
     def _judge(
-        self, app_id: str, app: AppMinute, now: float, limit_of: Callable[[str], int]
+        self,
+        app_id: str,
+        app: AppMinute,
+        now: float,
+        limit_of: Callable[[str], int],
+        cause_of: CauseOf,
     ) -> Iterator[PartFault]:
         # The gateways of the other cluster judge its hosts.
         total = app.total(everywhere=False)
@@ -200,7 +211,7 @@ class TrafficWatch:
         if total.requests >= LEAST:
             if total.failed >= FAILING * total.requests:
                 yield _failing(app_id, app, total)
-            yield from _plugins(app_id, app.errors, total.requests)
+            yield from _plugins(app_id, app.errors, total.requests, cause_of)
             usual = self._usual.get(app_id, {})
             if sum(usual.values()) >= LEAST:
                 yield from _slow(app_id, app, total, median_ms(usual))
@@ -264,14 +275,18 @@ def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
     return PartFault(ProblemId.APP_FAILING, facts, subject, requests=total.failed)
 
 
-def _plugins(app_id: str, errors: Mapping[str, int], requests: int) -> Iterator[PartFault]:
+def _plugins(
+    app_id: str, errors: Mapping[str, int], requests: int, cause_of: CauseOf
+) -> Iterator[PartFault]:
     """Yield a fault if a plugin fails for many requests of an app."""
     for reason, (what, step) in _PLUGINS.items():
         if (failed := errors.get(reason, 0)) >= FAILING * requests:
+            cause = cause_of(reason, app_id)
+            advice = f"Last cause: {cause}. {step}" if cause else step
             facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}
             subject = Subject(SubjectKind.APP, app_id)
             yield PartFault(
-                ProblemId.PLUGIN_FAILING, {**facts, "next": step}, subject, requests=failed
+                ProblemId.PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed
             )
 
 

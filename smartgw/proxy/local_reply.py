@@ -9,13 +9,14 @@ from typing import Final
 
 from smartgw import errors
 from smartgw.errors import ANSWERS, ErrorAnswer, Reason
+from smartgw.proxy import grpc_errors
 from smartgw.routing import cors, forward_status
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import ForwardToken
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.transport import headers
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, Sent
-from smartgw_hosts.http.heads import ResponseHead
+from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, Sent
+from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 
 _BEARER: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED)
@@ -32,7 +33,9 @@ _EXPLAINED = frozenset(
     )
 )
 """Reasons whose detail a filter or the router has left in the exchange."""
-
+_NOT_UNDERSTOOD: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
+"""Statuses with which an HTTP/1 server rejects a gRPC call."""
+_NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
 
 ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 
@@ -55,6 +58,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         wait, detail = exchange.wait, exchange.detail
     elif reason in _EXPLAINED:
         detail = detail or exchange.detail
+    elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
+        detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
     vhost, call, more = exchange.vhost, exchange.call, None
     if vhost is not None and vhost.policy.terms is not None and vhost.policy.terms.llm is not None:
         as_html = False
@@ -85,9 +90,55 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     if reason is Reason.FORWARD_REFUSED and exchange.course is None:
         # It is we who refuse: the gateway that sent it is told, though no mark of it counts.
         lines += filter(None, [forward_status.line(reason, answer.status, b"none", None)])
+    if grpc_errors.media_type(request) is not None:
+        lines += grpc_errors.status_lines(reason, answer, detail)
     policy = DEFAULT_POLICY if vhost is None else vhost.policy
     lines += cors.of_ours(policy, request.noted.get(headers.ORIGIN))
     return lines, body
+
+
+def grpc_media_type(exchange: Exchange, status: int) -> bytes | None:
+    """Return the media type in which an error goes out as a gRPC response, or None for HTTP."""
+    media = grpc_errors.media_type(exchange.request)
+    if status >= 500 and exchange.downstream.client_address.cluster:
+        # The gateway that forwarded the call needs the status to fail over.
+        return None
+    if status == 308 and media != grpc_errors.GRPC:
+        return None  # browsers follow it
+    return media
+
+
+def lacks_http2(exchange: Exchange, head: ResponseHead) -> bool:
+    """Return whether an app rejected a gRPC call that reached it over HTTP/1.1."""
+    if head.status not in _NOT_UNDERSTOOD or not _is_grpc_over_http1(exchange):
+        return False
+    return headers.first_value(head.lines, b"grpc-status") is None
+
+
+def _is_grpc_over_http1(exchange: Exchange) -> bool:
+    asked = exchange.asked
+    if asked is None or asked.outside or exchange.forward is not None:
+        return False
+    if grpc_errors.media_type(exchange.request) != grpc_errors.GRPC:
+        return False
+    # The hosts of an app may differ, but this is only a hint.
+    return bool(asked.hosts) and not asked.hosts[0].http2 and not asked.hosts[-1].http2
+
+
+def only_client_can_retry(exchange: Exchange, reason: Reason) -> bool:
+    """Return whether no app has processed a request whose body is too large for us to resend."""
+    if reason is not Reason.UPSTREAM_RESET and reason is not Reason.UPSTREAM_REFUSED:
+        return False
+    unprocessed = exchange.sent is Sent.NONE and not exchange.began
+    return unprocessed and not exchange.whole and exchange.received > PENDING_LIMIT
+
+
+def is_grpc_stream(exchange: Exchange) -> bool:
+    """Return whether a response that has begun can end with a gRPC status in its trailers."""
+    request = exchange.request
+    if exchange.status != 200 or request.version != HTTP_2:
+        return False
+    return grpc_errors.media_type(request) == grpc_errors.GRPC
 
 
 def tell_sender(

@@ -52,6 +52,7 @@ Entry = tuple[
     str | None,  # the upstream of that route
     CallCost | None,  # None where the app's record says nothing of callers and costs
     str,  # `Exchange.tenant`, which is counted but not logged
+    str,  # why a login service failed, for `explain` and `status`; else empty
 ]
 _Text = str | None
 _Ending = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
@@ -70,6 +71,7 @@ _ROUTE: Final = 19
 _UPSTREAM: Final = 20
 _COST: Final = 21
 _TENANT: Final = 22
+_CAUSE: Final = 23
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
@@ -139,6 +141,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         upstream,
         _cost_of(exchange) if known else None,
         exchange.tenant,
+        exchange.detail if reason is not None and reason is Reason.AUTH_UNAVAILABLE else "",
     )
 
 
@@ -229,6 +232,7 @@ def wrong_request(kind: str, entry: Entry) -> WrongRequest:
         cluster=entry[_CLUSTER] or "",
         sender=entry[17] or "",
         attempts=entry[18],
+        cause=entry[_CAUSE],
     )
 
 
@@ -282,6 +286,7 @@ class Formatter:
             route,
             upstream,
             cost,
+            _,
             _,
         ) = entry
         if _QUERY in target:

@@ -13,9 +13,19 @@ from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, shed
 from smartgw.field_names import without_names
 from smartgw.plugins.body import too_large
-from smartgw.proxy import upstreams
+from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.filters import Filters
-from smartgw.proxy.local_reply import Date, answer_to, confirms, local_reply, tell_sender
+from smartgw.proxy.local_reply import (
+    Date,
+    answer_to,
+    confirms,
+    grpc_media_type,
+    is_grpc_stream,
+    lacks_http2,
+    local_reply,
+    only_client_can_retry,
+    tell_sender,
+)
 from smartgw.proxy.log_line import entry_of
 from smartgw.proxy.rate_limit import UNLIMITED
 from smartgw.proxy.router import Router
@@ -270,6 +280,11 @@ class Proxy(ExchangeHandler):
             # The client would take it for an open WebSocket (RFC 8441 5).
             self.give_up(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")
             return
+        if head.status >= 400 and lacks_http2(exchange, head):
+            # It stays the app's own status: any client can cause it, so it is no failure.
+            lines = grpc_errors.rejected_over_http1(head.status)
+            self._send_own(exchange, head.status, lines, b"", False, grpc=True)
+            return
         routed = exchange.routed
         if (
             routed is None
@@ -460,7 +475,16 @@ class Proxy(ExchangeHandler):
             self.router.end(exchange, reason)
         if exchange.status:
             exchange.reason = reason
-            exchange.downstream.reset()
+            if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
+                trailers = grpc_errors.status_lines(reason, answer_to(exchange, reason), detail)
+                exchange.downstream.send_end(exchange, trailers)
+            else:
+                exchange.downstream.reset()
+            self.settle(exchange)
+        elif exchange.request.version == HTTP_2 and only_client_can_retry(exchange, reason):
+            exchange.reason = reason
+            exchange.status = answer_to(exchange, reason).status
+            exchange.downstream.refuse_unprocessed()
             self.settle(exchange)
         else:
             self.refuse(exchange, reason, detail)
@@ -519,14 +543,26 @@ class Proxy(ExchangeHandler):
         self._send_own(exchange, response.status, lines, body, response.close)
 
     def _send_own(
-        self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, close: bool
+        self,
+        exchange: Exchange,
+        status: int,
+        lines: list[bytes],
+        body: bytes,
+        close: bool,
+        *,
+        grpc: bool = False,
     ) -> None:
         # Before it was charged there is only what this process knows.
         (exchange.limits or self.limits.fields(exchange)).add_to(lines)
         lines.append(self._date.line())
         lines.append(b"X-Request-Id: " + exchange.request_id)
-        payload = b"" if exchange.request.method == b"HEAD" else body
         exchange.status = status
+        media = grpc_media_type(exchange, status) if grpc or exchange.reason is not None else None
+        if media is not None:
+            # Logs and metrics keep the HTTP status of the error.
+            lines, body = grpc_errors.response(media, lines)
+            status = 200
+        payload = b"" if exchange.request.method == b"HEAD" else body
         exchange.sent_bytes = len(payload)
         if exchange.mark is not None:
             tell_sender(exchange, exchange.mark, exchange.view or self.router.view, lines)

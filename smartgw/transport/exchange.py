@@ -121,6 +121,10 @@ class Downstream(ABC):
         complete.
         """
 
+    def refuse_unprocessed(self) -> None:
+        """Tell an HTTP/2 client that it can safely send the request again (RFC 9113 8.7)."""
+        self.reset()
+
     @abstractmethod
     def upgrade(self, exchange: "Exchange", head: ResponseHead, upstream: "UpstreamStream") -> None:
         """Send a 101 response, then relay bytes."""

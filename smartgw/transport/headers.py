@@ -390,14 +390,16 @@ def wants_trailers(request: RequestHead) -> bool:
 def upgrade_to_try(request: RequestHead, allowed: frozenset[bytes]) -> bytes | None:
     """Return the protocol to request from the host, or None for an ordinary request.
 
-    Only a GET without a body can be upgraded. A WebSocket also needs a valid key, or its response
-    could not be checked (RFC 6455 4.1).
+    Only a request without a body can be upgraded. A WebSocket also needs GET and a valid key, or
+    its response could not be checked (RFC 6455 4.1).
     """
-    if not request.upgrade or request.method != b"GET" or request.length:
+    if not request.upgrade or request.length:
         return None
     for protocol in request.upgrade:
         if protocol in allowed:
-            if protocol == b"websocket" and websocket_accept(request) is None:
+            if protocol == b"websocket" and (
+                request.method != b"GET" or websocket_accept(request) is None
+            ):
                 return None
             return protocol
     return None

@@ -21,6 +21,7 @@ from smartgw_hosts.http.heads import (
     parse_request,
     parse_response,
 )
+from smartgw_hosts.tunnel.fields import METHOD, SWITCHED
 
 Fields = tuple[tuple[bytes, bytes], ...]
 
@@ -172,15 +173,28 @@ def _is_host(line: bytes) -> bool:
 
 
 def connect_fields(fields: OutgoingFields, protocol: bytes) -> OutgoingFields:
-    """Return the field section of a request that opens a WebSocket (RFC 8441)."""
-    rest = [field for field in fields[1:] if field[0] != b"sec-websocket-key"]
+    """Return the field section of a request for an upgrade, as an extended CONNECT (RFC 8441)."""
+    if protocol == b"websocket":
+        rest = [field for field in fields[1:] if field[0] != b"sec-websocket-key"]
+    else:
+        rest = [field for field in fields[1:] if field[0] != b"content-length"]
+        rest.append((METHOD, fields[0][1]))
     return [(b":method", b"CONNECT"), (b":protocol", protocol), *rest]
 
 
-def switched(fields: Fields, request: RequestHead) -> Fields:
+def switched(fields: Fields, request: RequestHead, protocol: bytes) -> Fields:
     """Convert the response to `connect_fields` to HTTP/1.1, where 101 replaces the 2xx status."""
     if fields[0][1][:1] != b"2":
         return fields
+    if protocol != b"websocket":
+        if (SWITCHED, b"1") not in fields:
+            return fields
+        return (
+            (b":status", b"101"),
+            *fields[1:],
+            (b"connection", b"Upgrade"),
+            (b"upgrade", protocol),
+        )
     accept = websocket_accept(request) or b""
     return (
         (b":status", b"101"),

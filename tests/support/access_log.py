@@ -37,4 +37,5 @@ def entry(
         "v2",
         None,
         "",
+        "",
     )

@@ -14,7 +14,7 @@ import ngh2
 from smartgw_hosts.guard import FLAG, Accept, NotOwner
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead, parse_request
 from smartgw_hosts.http.http2_roles import Http2ServerSession, Pairs
-from smartgw_hosts.http.http2_session import INTERNAL_ERROR, StreamTransport
+from smartgw_hosts.http.http2_session import INTERNAL_ERROR, REFUSED_STREAM, StreamTransport
 from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.sidecar.http import request_to_app
@@ -26,7 +26,7 @@ from smartgw_hosts.sidecar.upstream import (
     AppPool,
     passing_trailers,
 )
-from smartgw_hosts.tunnel.fields import accepts, field_pairs, request_head
+from smartgw_hosts.tunnel.fields import SWITCHED, accepts, field_pairs, request_head
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2Apps
 from smartgw_hosts.tunnel.places import PATH, PLACES_BYTES, read_places
 from smartgw_hosts.tunnel.windows import (
@@ -348,14 +348,18 @@ class TunnelledRequest:
     # ---- what the app answers ----
 
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
-        if self._key and 200 <= response.status < 300:
+        assert self._request is not None
+        if self._request.upgrade == (b"websocket",) and 200 <= response.status < 300:
             # This status would open a WebSocket (RFC 8441 5), whose bytes the app reads as
             # requests. Any client can cause it, so it is no fault of the app.
             self._drop_app(clean=False)
             self._answer(400, error_body(400, "request_refused", "the app has no WebSocket here"))
             return
         status = b"%d" % response.status
-        self.on_fields(((b":status", status), *field_pairs(response.lines)), False)
+        fields = field_pairs(response.lines)
+        if self._key:
+            fields = [field for field in fields if field[0] != SWITCHED]
+        self.on_fields(((b":status", status), *fields), False)
 
     def on_fields(self, fields: Pairs, done: bool) -> None:
         assert self._request is not None
@@ -390,14 +394,17 @@ class TunnelledRequest:
     def on_switch(self, raw: bytes, response: ResponseHead, early: bytes) -> None:
         app, self._app = self._app, None
         assert isinstance(app, AppConnection)
-        if not self._key or not accepts(response, self._key):
+        assert self._request is not None
+        if not self._key or not accepts(response, self._request.upgrade, self._key):
             app.transport.abort()
-            self.on_fault("app_malformed", "the app did not answer the WebSocket handshake")
+            self.on_fault("app_malformed", "the app did not answer the upgrade handshake")
             return
         app.become_relay()
         fields = [
             field for field in field_pairs(response.lines) if field[0] != b"sec-websocket-accept"
         ]
+        if response.upgrade != (b"websocket",):
+            fields.append((SWITCHED, b"1"))
         self._answering = True
         self._h2.send_response(self.number, [(b":status", b"200"), *fields])
         own = cast("asyncio.Transport", _StreamPipe(self._tunnel, self._h2, self))
@@ -419,6 +426,15 @@ class TunnelledRequest:
             self.reset()
         else:
             self._answer(502, error_body(502, error, detail), *fault_lines(error, sent=sent))
+
+    def on_refused(self) -> None:
+        """Pass the app's refusal on, so that the gateway retries and does not blame the host."""
+        self._drop_app(clean=False)
+        if self._answering:
+            self.reset()
+        elif self._tunnel.has(self):
+            self._h2.reset_stream(self.number, REFUSED_STREAM)
+            self._tunnel.flush_soon()
 
     def on_app_full(self, full: bool) -> None:
         if full:

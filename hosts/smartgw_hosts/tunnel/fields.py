@@ -8,6 +8,11 @@ from smartgw_hosts.http.heads import ResponseHead
 
 Fields = Iterable[tuple[bytes, bytes]]
 
+METHOD = b"x-smartgw-method"
+"""The client's method in a CONNECT that upgrades to another protocol than WebSocket."""
+SWITCHED = b"x-smartgw-switched"
+"""Marks the response to such a CONNECT if the app answered 101. Any other response is ordinary."""
+
 # RFC 6455 1.3.
 _HANDSHAKE = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
@@ -24,7 +29,7 @@ def request_head(fields: Fields, done: bool, key: bytes) -> bytes:
     cookies: list[bytes] = []
     sized = done
     for name, value in fields:
-        if name[:1] == b":":
+        if name[:1] == b":" or name == METHOD:
             pseudo[name] = value
         elif name == b"cookie":
             cookies.append(value)
@@ -35,20 +40,22 @@ def request_head(fields: Fields, done: bool, key: bytes) -> bytes:
         lines.append(b"cookie: " + b"; ".join(cookies))
     method, protocol = pseudo[b":method"], pseudo.get(b":protocol")
     if protocol is not None:
-        method = b"GET"
-        lines += (
-            b"Connection: Upgrade",
-            b"Upgrade: " + protocol,
-            b"Sec-WebSocket-Key: " + base64.b64encode(key),
-        )
+        method = pseudo.get(METHOD, b"GET")
+        lines += (b"Connection: Upgrade", b"Upgrade: " + protocol)
+        if protocol == b"websocket":
+            lines.append(b"Sec-WebSocket-Key: " + base64.b64encode(key))
+        elif method != b"GET":
+            lines.append(b"Content-Length: 0")
     elif not sized:
         lines.append(b"Transfer-Encoding: chunked")
     first = b"%b %b HTTP/1.1" % (method, pseudo.get(b":path", b"*"))
     return b"\r\n".join((first, b"Host: " + pseudo.get(b":authority", b""), *lines))
 
 
-def accepts(response: ResponseHead, key: bytes) -> bool:
-    """Return whether the app has answered this key of a WebSocket handshake (RFC 6455 4.2.2)."""
+def accepts(response: ResponseHead, requested: tuple[bytes, ...], key: bytes) -> bool:
+    """Return whether a 101 response matches the upgrade and a WebSocket's key (RFC 6455 4.2.2)."""
+    if requested != (b"websocket",):
+        return response.upgrade == requested
     digest = hashlib.sha1(base64.b64encode(key) + _HANDSHAKE, usedforsecurity=False).digest()
     return (b"sec-websocket-accept", base64.b64encode(digest)) in field_pairs(response.lines)
 

@@ -20,6 +20,9 @@ _WINDOW: Final = 262_144
 class Http2Requester(Client, Protocol):
     """The receiver of a response from an app that speaks HTTP/2."""
 
+    def on_refused(self) -> None:
+        """Handle a request that the app has certainly not processed (RFC 9113 8.7)."""
+
     def on_fields(self, fields: Pairs, done: bool) -> None:
         """Process the head of a response. `done`: there is no body."""
 
@@ -228,9 +231,10 @@ class AppStream:
     def closed(self, error: int) -> None:
         """Handle the end of the stream, which has come too early if there still is a client."""
         client, self._client = self._client, None
-        if client is not None:
-            detail = "the app ended the stream before its answer was over"
-            client.on_fault("app_closed", detail, sent=error != REFUSED_STREAM)
+        if client is not None and error == REFUSED_STREAM:
+            client.on_refused()
+        elif client is not None:
+            client.on_fault("app_closed", "the app ended the stream before its answer was over")
 
 
 def _passing(fields: Pairs) -> Pairs:

@@ -22,7 +22,12 @@ from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw.transport.tls import TlsLayer
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_roles import Http2ServerSession
-from smartgw_hosts.http.http2_session import INTERNAL_ERROR, SessionStream, StreamTransport
+from smartgw_hosts.http.http2_session import (
+    INTERNAL_ERROR,
+    REFUSED_STREAM,
+    SessionStream,
+    StreamTransport,
+)
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GrowingWindow
 
@@ -488,10 +493,16 @@ class Http2Stream(TimedDownstream):
         self._finish(exchange)
 
     def reset(self) -> None:
+        self._reset(INTERNAL_ERROR)
+
+    def refuse_unprocessed(self) -> None:
+        self._reset(REFUSED_STREAM)
+
+    def _reset(self, error: int) -> None:
         if not self.said:
             self.said, self._part = True, 0
         self._forget()
-        self._h2.reset_stream(self.number, INTERNAL_ERROR)
+        self._h2.reset_stream(self.number, error)
         self._connection.flush_soon()
 
     def block(self, blocked: bool) -> None:

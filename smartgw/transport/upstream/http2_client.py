@@ -380,9 +380,15 @@ class ClientStream(UpstreamStream):
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
         if client.speaks_grpc and (headers.CREDENTIAL in request.noted or exchange.routed):
             fields = without_connection_auth(fields)
-        if exchange.upgrade == b"websocket" and client.takes_websockets:
+        upgrade = exchange.upgrade
+        # Apps that speak HTTP/2 have no other upgrade than WebSocket.
+        if (
+            upgrade is not None
+            and client.takes_websockets
+            and (upgrade == b"websocket" or not client.speaks_grpc)
+        ):
             self._upgrading = True
-            self.number = client.begin(self, connect_fields(fields, exchange.upgrade), False)
+            self.number = client.begin(self, connect_fields(fields, upgrade), False)
             return
         self._web = GrpcWebCall.of(fields) if client.speaks_grpc else None
         done = exchange.request_done and not pending and not exchange.trailers
@@ -448,7 +454,7 @@ class ClientStream(UpstreamStream):
             return
         handler, request = client.handler, exchange.request
         if self._upgrading:
-            fields = switched(fields, request)
+            fields = switched(fields, request, exchange.upgrade or b"")
         try:
             sized = done and self._web is None
             head = read_response(fields, sized, client.names, client.bounds, request.method)

@@ -325,6 +325,18 @@ def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> 
     assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
 
 
+def test_operators_see_why_a_login_service_fails(plugged: Plugged) -> None:
+    """17.8, 17.10: `explain` and `status` show the cause."""
+    host = plugged.app([{"forward_auth": {"url": "http://127.0.0.1:1"}}])
+
+    def reported(path: str) -> bool:
+        assert {ask(plugged, host).status for _ in range(5)} <= {429, 503}
+        return "the login service refused the connection" in str(plugged.gateway.internal(path)[1])
+
+    wait_until(lambda: reported("/api/v3/requests"))
+    wait_until(lambda: reported("/api/v3/problems"))
+
+
 def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -> None:
     """15.13: the limit is `limits.field_line_bytes`, and the error names it."""
 

@@ -13,11 +13,15 @@ from functools import partial
 from typing import Any
 
 import grpc
+import h2.errors
+import h2.events
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
+from tests.support.http2_hosts import HostSide
 from tests.support.servers import PATIENCE, free_port
 from tests.support.tls import authority, write_certificate
+from tests.support.upstreams import Connection, Request, Upstream, each
 
 
 @dataclass
@@ -233,3 +237,90 @@ def test_grpc_web_over_http1(site: Site, text: bool) -> None:
     failed = call("Fail", b"")
     assert failed[:1] == b"\x80"
     assert b"grpc-status: 5\r\n" in failed
+
+
+def test_the_gateways_error_has_a_status_and_its_reason(site: Site) -> None:
+    """3.13: a real client shows why the gateway refused the call."""
+    host, port = site.gateway.public
+    options = (("grpc.default_authority", f"nobody.{BASE_DOMAIN}"),)
+    with (
+        grpc.insecure_channel(f"{host}:{port}", options) as channel,
+        pytest.raises(grpc.RpcError) as failed,
+    ):
+        channel.unary_unary("/t.App/Echo")(b"", timeout=PATIENCE)
+    assert failed.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert failed.value.details().startswith("unknown_host: ")
+
+
+@pytest.mark.parametrize("kind", ["application/grpc-web", "application/grpc-web-text"])
+def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
+    """3.13: the status is in the body too, where pages of other origins can read it."""
+    content_type = f"Content-Type: {kind}+proto"
+    answer = site.gateway.ask(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
+    assert (answer.status, answer.one("content-type")) == (200, kind)
+    body = base64.b64decode(answer.body) if kind.endswith("text") else answer.body
+    assert body[:5] == b"\x80" + (len(body) - 5).to_bytes(4)
+    assert body[5:].startswith(b"grpc-status: 12\r\ngrpc-message: unknown_host: ")
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        (b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", "--http2"),
+        (b"\0\0\0\4\0\0\0\0\0", "--http2"),
+        (
+            b"HTTP/1.1 200 OK\r\nContent-Type: application/grpc\r\n"
+            b"Transfer-Encoding: chunked\r\n\r\n6\r\n\0\0\0\0\1a\r\n",
+            "upstream_reset: ",
+        ),
+    ],
+    ids=["http1-app", "http2-frames", "broken-stream"],
+)
+def test_a_failed_call_says_why(
+    site: Site, make_host: MakeHost, response: bytes, expected: str
+) -> None:
+    """3.13: a host without `--http2` is named as the cause, and so is a stream that breaks."""
+
+    def respond(connection: Connection, request: Request) -> None:
+        connection.send(response)
+        connection.close()
+
+    app = make_host(each(respond))
+    wait_until(lambda: site.gateway.state(app.host_id) == "healthy")
+    site.gateway.in_table()
+    host, port = site.gateway.public
+    options = (("grpc.default_authority", app.hostname),)
+    with (
+        grpc.insecure_channel(f"{host}:{port}", options) as channel,
+        pytest.raises(grpc.RpcError) as failed,
+    ):
+        list(channel.unary_stream("/t.App/Split")(b"", timeout=PATIENCE))
+    assert failed.value.code().name == ("UNIMPLEMENTED" if b"404" in response else "UNAVAILABLE")
+    assert expected in failed.value.details()
+
+
+def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: Cluster) -> None:
+    """3.13: the only host of the app gets the write again."""
+    streams: list[int] = []
+
+    def refuse_the_first(host: HostSide, event: Any) -> None:
+        if isinstance(event, h2.events.StreamEnded):
+            streams.append(event.stream_id)
+            if len(streams) == 1:
+                host.h2.reset_stream(event.stream_id, h2.errors.ErrorCodes.REFUSED_STREAM)
+            else:
+                host.answer(event.stream_id, b"done")
+        host.flush()
+
+    def serve(connection: Connection) -> None:
+        host = HostSide(connection, {})
+        while True:
+            for event in host.events():
+                refuse_the_first(host, event)
+
+    app = Upstream(serve)
+    name = cluster.new_app()
+    with DiallingSidecar(site.gateway, cluster.new_host_id(), name, app.port):
+        answer = site.gateway.ask(f"{name}.{BASE_DOMAIN}", "/", "POST", body=b"once")
+    app.close()
+    assert (answer.status, answer.body, len(streams)) == (200, b"done", 2)

@@ -62,6 +62,30 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
     assert seen == {b"/refused": 2, b"/goaway": 2, b"/reset": 1}
 
 
+def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
+    """3.13: the gateway no longer has the body, so it tells the client that nothing was done."""
+
+    def behaviour(host: HostSide, event: ev.Event) -> None:
+        if isinstance(event, ev.RequestReceived):
+            errors[event.stream_id] = int(dict(event.headers)[b":path"][1:])
+        elif isinstance(event, ev.DataReceived):
+            host.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+        elif isinstance(event, ev.StreamEnded):
+            host.h2.reset_stream(event.stream_id, errors[event.stream_id])
+        host.flush()
+
+    errors: dict[int, int] = {}
+    body = bytes(200_000)
+    host = make_host(speaking(behaviour), http2=True)
+    answer = gateway.ask(host.hostname, f"/{_REFUSED}", "POST", body=body)
+    assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "none")
+    with Http2Client(gateway, host.hostname) as client:
+        refused = client.answer(client.request(f"/{_REFUSED}", "POST", body=body))
+        started = client.answer(client.request(f"/{_CANCEL}", "POST", body=body))
+    assert (refused.status, refused.reset) == (0, _REFUSED)
+    assert (started.status, started.one("x-smartgw-request-sent")) == (502, "full")
+
+
 def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
     """13.9: a write that waits behind a full connection moves to another one when that breaks."""
     broken, seen = threading.Event(), Counter[bytes]()

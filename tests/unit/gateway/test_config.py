@@ -191,6 +191,7 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("NUL in path", {"bus": {"tls_ca": "a\0b"}}, "bus.tls_ca", "NUL", "/etc/smartgw"),
     ("bus URL", {"bus": {"servers": ["http://h:4222"]}}, "bus.servers", "is not one",
      "nats://host:4222"),
+    ("http/2", {"proxy": {"upgrades": ["HTTP/2.0"]}}, "proxy.upgrades", "past the", "remove it"),
     ("h2c", {"proxy": {"upgrades": ["h2c"]}}, "proxy.upgrades", "past the gateway", "remove it"),
     ("field name", {"proxy": {"removed_fields": ["X Real"]}}, "proxy.removed_fields",
      "not a header field name", "X-Real-IP"),

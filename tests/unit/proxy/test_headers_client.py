@@ -154,6 +154,10 @@ BALANCERS = {
         ],
         *(b"https", b"pub.test"),
     ),
+    "Traefik, a secure WebSocket": (
+        [b"X-Forwarded-For: 203.0.113.9", b"X-Forwarded-Proto: wss"],
+        *(b"https", None),
+    ),
     "AWS, with the client's port": (
         [b"X-Forwarded-For: 203.0.113.9:51234", b"X-Forwarded-Proto: https"],
         *(b"https", None),

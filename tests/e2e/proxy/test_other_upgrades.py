@@ -1,0 +1,105 @@
+"""Upgrades to other protocols than WebSocket, on every way to an app (contract 3.6)."""
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
+from tests.support.servers import Nats
+from tests.support.upstreams import Connection, Request, Upstream, each
+
+PROTOCOL = "custom/1"
+
+
+def switch(connection: Connection, request: Request) -> None:
+    """Switch to a protocol that echoes four bytes, unless the path says otherwise."""
+    if request.raw_target == b"/ignore" or request.one("upgrade") != PROTOCOL:
+        connection.reply(b"plain", "200 OK", "X-Smartgw-Switched: 1")
+        return
+    protocol = "other" if request.raw_target == b"/wrong" else PROTOCOL
+    head = f"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: {protocol}\r\n"
+    connection.send(f"{head}X-Method: {request.method}\r\n\r\n".encode())
+    if protocol == PROTOCOL:
+        connection.send(connection.take(4).upper())
+    connection.close()
+
+
+class TunnelHost(Sidecar):
+    """A host that dials one gateway."""
+
+    def __init__(self, gateway: Gateway, app: str, to_port: int) -> None:
+        super().__init__(gateway.cluster, gateway.cluster.new_host_id(), [app], to_port, raw=False)
+        self.gateway = gateway
+
+    def command(self) -> list[str]:
+        return [
+            *(sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{self.to_port}"),
+            *("--tunnel", f"http://127.0.0.1:{self.gateway.port}"),
+            *("--host-id", self.host_id, "--key", str(self.key), "--app", *self.apps),
+        ]
+
+    def ready(self) -> bool:
+        if self.gateway.state(self.host_id) != "healthy":
+            return False
+        self.gateway.in_table()
+        return True
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[tuple[Gateway, dict[str, str]]]:
+    """A gateway, and the hostname of the same app for each way to it."""
+    app = Upstream(each(switch))
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats, enrolled=4)
+        try:
+            gateway = cluster.gateway({"proxy": {"upgrades": [PROTOCOL]}})
+            apps = {"sidecar": cluster.new_app(), "tunnel": cluster.new_app(), "urls": "urls"}
+            rules = {
+                "routes": [{"name": "all", "to": "app"}],
+                "upstreams": {"app": {"urls": [f"http://127.0.0.1:{app.port}"]}},
+            }
+            for path, body in (("", {}), ("/rules", rules)):
+                assert gateway.internal(f"/api/v3/apps/urls{path}", "PUT", body)[0] in (200, 201)
+            with (
+                Sidecar(cluster, cluster.new_host_id(), [apps["sidecar"]], app.port, raw=False),
+                TunnelHost(gateway, apps["tunnel"], app.port),
+            ):
+                yield gateway, {way: f"{name}.{BASE_DOMAIN}" for way, name in apps.items()}
+        finally:
+            cluster.stop()
+            app.close()
+
+
+def handshake(method: str, path: str, hostname: str) -> bytes:
+    """Return a request for the upgrade."""
+    head = f"{method} {path} HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: 0\r\n"
+    return f"{head}Connection: upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n".encode()
+
+
+@pytest.mark.parametrize("way", ["sidecar", "tunnel", "urls"])
+@pytest.mark.parametrize("method", ["GET", "POST", "PUT"])
+def test_an_allowed_upgrade_works(
+    site: tuple[Gateway, dict[str, str]], way: str, method: str
+) -> None:
+    """3.6: the app sees the client's method, and bytes pass in both directions."""
+    gateway, hostnames = site
+    with gateway.downstream() as client:
+        client.send(handshake(method, "/", hostnames[way]))
+        answer = client.answer()
+        assert (answer.status, answer.one("upgrade")) == (101, PROTOCOL)
+        assert answer.one("x-method") == method
+        client.send(b"ping")
+        assert client.take(4) == b"PING"
+
+
+@pytest.mark.parametrize("way", ["sidecar", "tunnel", "urls"])
+def test_only_a_matching_101_switches(site: tuple[Gateway, dict[str, str]], way: str) -> None:
+    """3.6: an app may ignore the upgrade, but may not choose another protocol."""
+    gateway, hostnames = site
+    with gateway.downstream() as client:
+        client.send(handshake("POST", "/ignore", hostnames[way]))
+        answer = client.answer()
+        assert (answer.status, answer.body) == (200, b"plain")
+        client.send(handshake("POST", "/wrong", hostnames[way]))
+        assert client.answer().status == 502
