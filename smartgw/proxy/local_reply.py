@@ -100,6 +100,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
 def grpc_media_type(exchange: Exchange, status: int) -> bytes | None:
     """Return the media type in which an error goes out as a gRPC response, or None for HTTP."""
     media = grpc_errors.media_type(exchange.request)
+    if media is None:
+        return None
     if status >= 500 and exchange.downstream.client_address.cluster:
         # The gateway that forwarded the call needs the status to fail over.
         return None

@@ -46,7 +46,7 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
     log = AccessLog("off", max_entries=10)
     log.start()
     local = entry()
-    log.append((*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None), "quiet"))
+    log.append((*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None), "quiet", ""))
     for _ in range(100):
         log.append(entry(app_id="flood"))
     await log.stop()
