@@ -16,8 +16,8 @@ _FOREIGN: Final = re.compile(r"[*^|+]|\A[-~!]|\$\Z")
 """Characters that are legal in a name, but are operators in the rules of other proxies."""
 _ALTERNATIVES: Final = {
     b"host": (
-        "to change the Host that the app receives, use preserve_host on the route, or the host "
-        "header option of the upstream or of `smartgw host`"
+        "to change the Host that the app receives, use `smartgw host --host-header NAME`, "
+        "host_header on a urls upstream, or preserve_host on the route"
     ),
     b"x-forwarded-for": (
         'it already contains the client address; for another header, set "X-Real-IP" = "{client}"'
