@@ -1,6 +1,7 @@
 """Expands placeholders, such as `{client}`, in the header values of rules."""
 
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from smartgw.plugins.plugin import PluginForm
@@ -28,6 +29,8 @@ _DELIMITER: Final = re.compile(rb"[=;, ]")
 _UNSAFE: Final = re.compile(rb'[^!-~]|["<>\\]')
 _UNSAFE_IN_LIST: Final = re.compile(rb"""[^!-~]|["<>\\;,']""")
 _UNSAFE_IN_DECODED: Final = re.compile(rb"[^A-Za-z0-9._~@+:|-]")
+_CACHED_BYTES: Final = 128
+"""Length from which a cache lookup is cheaper than searching a value for unsafe bytes."""
 
 
 class HeaderTemplate:
@@ -84,18 +87,33 @@ class HeaderTemplate:
     def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:
         if name in self._variables:
             assert routed.found is not None
-            return _UNSAFE_IN_DECODED.sub(_percent_encoded, routed.found.variables[name])
+            return _escape(routed.found.variables[name], _UNSAFE_IN_DECODED)
         unsafe = _UNSAFE_IN_DECODED if name == "user" else self._unsafe
-        return unsafe.sub(_percent_encoded, placeholder_value(name, exchange, routed))
+        return _escape(placeholder_value(name, exchange, routed), unsafe)
 
 
 def escape_path(path: bytes) -> bytes:
     """Percent-encode the bytes of a raw path that are unsafe in a header value."""
-    return _UNSAFE_IN_LIST.sub(_percent_encoded, path)
+    return _escape(path, _UNSAFE_IN_LIST)
 
 
-def _percent_encoded(found: re.Match[bytes]) -> bytes:
-    return b"%%%02X" % found[0][0]
+def _escape(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
+    """Percent-encode the bytes that `unsafe` matches."""
+    if len(value) < _CACHED_BYTES and unsafe.search(value) is None:
+        return value
+    return _percent_encoded(value, unsafe)
+
+
+@lru_cache(maxsize=64)
+def _percent_encoded(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
+    # Rules can repeat a long path thousands of times, so each value is encoded once, and without
+    # a Python call per byte.
+    return value.decode("latin-1").translate(_encoding_table(unsafe)).encode("ascii")
+
+
+@lru_cache
+def _encoding_table(unsafe: re.Pattern[bytes]) -> list[str]:
+    return [f"%{byte:02X}" if unsafe.match(bytes((byte,))) else chr(byte) for byte in range(256)]
 
 
 def _read_piece(settings: PluginForm, pointer: str, text: str) -> bytes | str:

@@ -97,11 +97,16 @@ class _HeaderRules:
         self.is_empty: bool = not constant
         self._constant: FieldChanges | None = None if placeholders else constant
 
-    def changes(self, exchange: "Exchange", routed: Routed) -> FieldChanges:
-        """Return the changes for a request, with the placeholders expanded."""
+    def changes(self, exchange: "Exchange", routed: Routed, lines: list[bytes]) -> FieldChanges:
+        """Return the changes to these header lines, with the placeholders expanded."""
         if self._constant is not None:
             return self._constant
-        defaults = _expanded(self._defaults, exchange, routed)
+        needed = self._defaults
+        if needed:
+            # Unused defaults are not expanded, because no header size limit would bound that work.
+            present = {LINE_NAMES[line] for line in without_names(lines, (self._dropped,))}
+            needed = [(name, template) for name, template in needed if name not in present]
+        defaults = _expanded(needed, exchange, routed)
         added = [line for _, line in _expanded(self._added, exchange, routed)]
         return FieldChanges(self._dropped, defaults, added)
 
@@ -175,7 +180,8 @@ class HeadersPlugin(Plugin):
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         if not self._request.is_empty:
-            change_request(exchange, routed, self._request.changes(exchange, routed))
+            changes = self._request.changes(exchange, routed, exchange.request.lines)
+            change_request(exchange, routed, changes)
         return None
 
     def response(
@@ -183,7 +189,8 @@ class HeadersPlugin(Plugin):
     ) -> Ask | None:
         applies = not self._statuses or response.status in self._statuses
         if applies:
-            change_response(routed, response, self._response.changes(exchange, routed))
+            changes = self._response.changes(exchange, routed, response.lines)
+            change_response(routed, response, changes)
         if applies and self._response.public_cors:
             routed.public_cors = True
         return None

@@ -68,6 +68,14 @@ def test_placeholders_stay_within_the_head_limits(plugged: Plugged) -> None:
     assert plugged.reason(answer.body) == "plugin_head_too_large"
 
 
+def test_defaults_with_placeholders(plugged: Plugged) -> None:
+    defaults = dict.fromkeys(("X-Sent", "X-Removed", "X-Missing"), "p={path}")
+    host = plugged.app([{"headers": {"request": {"default": defaults, "remove": ["X-Rem*"]}}}])
+    headers = received(get(plugged, host, "/a" + ";" * 200, "X-Sent: 1", "X-Removed: 1"))
+    assert headers["x-sent"] == "1"
+    assert headers["x-removed"] == headers["x-missing"] == "p=/a" + "%3B" * 200
+
+
 def test_bcrypt_and_the_user_placeholder(plugged: Plugged) -> None:
     password = b"p" * 80
     hashed = bcrypt.hashpw(password[:72], bcrypt.gensalt(4)).decode().replace("$2b$", "$2y$")
@@ -146,6 +154,14 @@ def test_strip_path_sends_the_prefix(plugged: Plugged) -> None:
         headers = received(get(plugged, host, path, "X-Forwarded-Prefix: //evil.example"))
         assert headers.get("x-forwarded-prefix") == prefix
     assert get(plugged, host, "/a/" + "7" * 3_000).status == 431
+
+
+def test_the_prefix_never_names_another_site(plugged: Plugged) -> None:
+    host = plugged.app({"routes": [route("/{a}/{b}", name="any", strip_path=True)]})
+    for path in ("//evil.example/x", "/\\evil.example/x/y"):
+        answer = get(plugged, host, path)
+        if answer.status == 200:
+            assert not received(answer)["x-forwarded-prefix"].startswith(("//", "/\\"))
 
 
 def test_matching_on_the_client_address(plugged: Plugged) -> None:
