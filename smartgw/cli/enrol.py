@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 from smartgw.cli import CommandError, join, known
 from smartgw.cli.endpoint import (
@@ -169,6 +170,13 @@ def _token(args: argparse.Namespace) -> int:
             "command against a gateway of that cluster with --endpoint, or pass that gateway's "
             "public HTTPS address with --url."
         )
+    if not args.url and is_local_only(url):
+        complain(
+            "smartgw enrol",
+            f"this join string points to {url}, so it works only on the gateway's own machine. "
+            "For other machines, set listen.https and hostnames, or listen.links and "
+            "tunnels.names (see docs/tunnels.md).",
+        )
     _doubt(gateway, cluster, args.apps)
     join.register_in_demo(args.dir, gateway, args.apps)
     pin = None if said["pin"] is None else PublicKey.parse(said["pin"])
@@ -190,6 +198,12 @@ def _token(args: argparse.Namespace) -> int:
     ]
     tell({**said, "join": joining.encode()}, lines, as_json=args.json)
     return 0
+
+
+def is_local_only(url: str) -> bool:
+    """Return whether a gateway's tunnel URL lacks TLS or is only a wildcard bind address."""
+    parts = urlsplit(url)
+    return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
 
 
 def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:

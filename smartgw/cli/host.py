@@ -300,7 +300,11 @@ def _complete(args: argparse.Namespace) -> join.Member | None:
     if missing and demo is None:
         needed = f"needed: {', '.join(missing)}"
         if args.to and args.cluster is None:
-            needed = f"no demo runs here; start one, or name its folder with --dir; else {needed}"
+            needed = (
+                "no demo is running here (--dir names its folder). To join a real gateway, add "
+                "--join with the string from `smartgw enrol --token --app APP`, or pass "
+                f"{', '.join(missing)}"
+            )
         elif args.to and (other := join.find()):
             ids = ", ".join(one.cluster_id for one in other.clusters)
             needed += f"; or name a cluster of the demo: {ids}"

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli import main
+from smartgw.cli.enrol import is_local_only
 from smartgw.cli.join import label_of
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
@@ -140,6 +141,13 @@ def test_one_string_is_a_whole_host(
         wait_until(lambda: place.serves(hostname))
         assert main(["enrol", made["token_id"], "--token", "--remove", *at]) == 0
         wait_until(lambda: not place.serves(hostname))
+
+
+def test_addresses_that_other_machines_cannot_join_are_recognized() -> None:
+    """13.5: gateways accept tunnels without TLS only from their own machine."""
+    local = ("http://0.0.0.0:8080", "http://10.0.0.2:80", "https://0.0.0.0:8443", "https://[::]:1")
+    assert all(map(is_local_only, local))
+    assert not any(map(is_local_only, ("https://gw.example:8443", "https://10.0.0.2:8443")))
 
 
 def smartgw(place: Place, capsys: pytest.CaptureFixture[str], *argv: str) -> str:

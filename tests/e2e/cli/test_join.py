@@ -301,7 +301,7 @@ def test_without_a_demo_it_says_what_is_needed(
         main(["host", "http://127.0.0.1:3000"])
     assert ended.value.code == 2
     told = capsys.readouterr().err
-    assert all(text in told for text in ("--cluster", "--key", "--dir"))
+    assert all(text in told for text in ("--cluster", "--key", "--dir", "add --join"))
     assert main(["host", "http://127.0.0.1:3000", "--dir", "nowhere"]) == 1
     assert "nowhere: no demo runs there" in capsys.readouterr().err
 
