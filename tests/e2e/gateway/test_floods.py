@@ -139,7 +139,9 @@ def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
     greedy.close()
 
 
-_MEMORY_MIB = 110
+# An idle gateway uses about 90 MiB, and shedding ends only below 80% of the limit.
+_MEMORY_MIB = 130
+_ADDRESS_SPACE_MIB = _MEMORY_MIB + 25
 _HEADS = (b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2, 3_000)
 
 
@@ -147,7 +149,7 @@ _HEADS = (b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2,
     ("limits", "limit", "attack"),
     [
         ({"memory_mib": _MEMORY_MIB}, "", _HEADS),
-        ({}, f"--as={130 * MIB}", _HEADS),
+        ({}, f"--as={_ADDRESS_SPACE_MIB * MIB}", _HEADS),
         ({}, "--nofile=256", (b"", 300)),
     ],
     ids=["memory", "address space", "descriptors"],
@@ -181,7 +183,7 @@ def test_too_little(
     assert shed > 0
     assert shed == many.retry_after
     assert others.served
-    assert resident(gateway) < (_MEMORY_MIB + 20) * MIB
+    assert resident(gateway) < _MEMORY_MIB * MIB
     assert len(gateway.log()) - log < 2_000
 
 
