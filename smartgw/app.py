@@ -682,7 +682,8 @@ class SmartGateway:
         if difference.enrolments and self._trust is not None:
             self._trust.enrol(self.tunnels.follow(desired))
         self.dns.follow(desired, difference.zones)
-        if (difference.domains or self._domains is not None) and self.domains is not None:
+        uses_domains = difference.domains or difference.probers or self._domains is not None
+        if uses_domains and self.domains is not None:
             self.domains.follow(desired, difference)
         for part in (self._certificates, self.rollouts, self.probes):
             if part is not None:

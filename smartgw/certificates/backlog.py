@@ -45,5 +45,5 @@ class Backlog:
                 handle(key)
         finally:
             self._next = self._loop.call_later(_PAUSE, self._go_on) if self._due else None
-        if not self._due:
-            self._on_done()
+            if not self._due:
+                self._on_done()

@@ -186,6 +186,10 @@ class DomainWatcher:
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
+        for key in difference.probers:
+            prober = desired.record(key)
+            if isinstance(prober, DomainProber) and prober.cluster == self._cluster:
+                self._probers[prober.gateway] = prober.at
         if len(difference.domains) > SLICE:
             self._untaken += difference.domains
             self._wake.set()
@@ -204,10 +208,6 @@ class DomainWatcher:
     def _take(self, key: str, desired: Desired) -> None:
         stored = desired.stored(key)
         record = None if stored is None else stored.record
-        if isinstance(record, DomainProber):
-            if record.cluster == self._cluster:
-                self._probers[record.gateway] = record.at
-            return
         known = self._watched.get(key)
         if not isinstance(record, DomainClaim):
             if known is not None:

@@ -21,7 +21,7 @@ from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
 from smartgw.routing.policy import UNREADABLE_POLICY, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
-from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key
+from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key, prober_key
 from smartgw.state.records import (
     App,
     Record,
@@ -114,7 +114,8 @@ class StateDifference:
         apps: ids of apps whose record, names or rules changed, and of domains that moved
             (`table.domain_id`). `PLATFORM`: the plugins for all apps changed.
         zones: origins of the changed zones.
-        domains: keys of changed claims, and of gateways that check domains.
+        domains: keys of changed domain claims.
+        probers: keys of the changed records of gateways that check domains.
         keys: ids of changed API keys.
         rollouts: a rollout has changed.
         written: the keys that each change wrote, by its last revision. 0: the change is unknown.
@@ -125,6 +126,7 @@ class StateDifference:
     zones: frozenset[bytes] = frozenset()
     domains: frozenset[str] = frozenset()
     keys: frozenset[str] = frozenset()
+    probers: frozenset[str] = field(default=frozenset(), kw_only=True)
     rollouts: bool = field(default=False, kw_only=True)
     written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
 
@@ -153,7 +155,7 @@ class StateDifference:
         )
 
     def __bool__(self) -> bool:
-        named = self.apps or self.zones or self.domains or self.keys
+        named = self.apps or self.zones or self.domains or self.probers or self.keys
         return bool(named or self.enrolments or self.rollouts)
 
 
@@ -432,7 +434,7 @@ class Desired:
         domains = [
             (key, stored.record)
             for key, stored in self.records.items()
-            if isinstance(stored, Stored) and isinstance(stored.record, DomainClaim | DomainProber)
+            if isinstance(stored, Stored) and isinstance(stored.record, DomainClaim)
         ]
         return StateDifference(
             frozenset(
@@ -454,6 +456,7 @@ class Desired:
             ),
             frozenset(key for key, _ in domains),
             frozenset(key.key_id for key in self.all_of(ApiKey)),
+            probers=frozenset(prober_key(p.cluster, p.gateway) for p in self.all_of(DomainProber)),
             rollouts=bool(self.rollouts),
         )
 
@@ -497,6 +500,7 @@ class Draft:
         self._enrolments = False
         self._zones: set[bytes] = set()
         self._domains: set[str] = set()
+        self._probers: set[str] = set()
         self._keys: set[str] = set()
         self._rollouts = base.rollouts
         self._secrets: set[str] = set()
@@ -583,6 +587,7 @@ class Draft:
         return desired, StateDifference(
             *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
             *(frozenset(self._domains), frozenset(self._keys)),
+            probers=frozenset(self._probers),
             written=self._written,
             rollouts=self._rollouts is not self._base.rollouts,
         )
@@ -641,8 +646,10 @@ class Draft:
                 self._apps.add(record.app_id)
             elif isinstance(record, Enrolment | EnrolmentToken):
                 self._enrolments = True
-            elif isinstance(record, DomainClaim | DomainProber):
+            elif isinstance(record, DomainClaim):
                 self._domains.add(key)
+            elif isinstance(record, DomainProber):
+                self._probers.add(key)
             elif isinstance(record, ApiKey):
                 self._keys.add(record.key_id)
             elif isinstance(record, RolloutPiece):

@@ -22,6 +22,11 @@ class FollowedStore(MemoryStore):
                 raise NameTaken(record.domain, holder)
         stored = await super().write(record, expect)
         if isinstance(record, DomainClaim | DomainProber):
+            keys = frozenset((key_of(record),))
+            is_claim = isinstance(record, DomainClaim)
+            difference = (
+                StateDifference(domains=keys) if is_claim else StateDifference(probers=keys)
+            )
             for watcher in self.watchers:
-                watcher.follow(self.desired, StateDifference(domains=frozenset((key_of(record),))))
+                watcher.follow(self.desired, difference)
         return stored
