@@ -9,7 +9,12 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import nursery
 
-pytest_plugins = ["pytester", "tests.support.fixtures", "tests.support.missing_programs"]
+pytest_plugins = [
+    "pytester",
+    "tests.support.fixtures",
+    "tests.support.missing_programs",
+    "tests.support.tracebacks",
+]
 
 TESTS = Path(__file__).parent
 LEVELS = ("unit", "integration", "e2e")

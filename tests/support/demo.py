@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, Self
 
+from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import PATIENCE, alive, command
 
@@ -20,6 +21,7 @@ class Demo:
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
         self.lines: list[str] = []
+        self._logs = ProcessLog("demo", folder, "**/*.log")
         self.process = Program([*SMARTGW, "demo", "--dir", str(folder), *options])
 
     def ready(self) -> Self:
@@ -39,6 +41,7 @@ class Demo:
     def __exit__(self, *of: object) -> None:
         self.process.kill()
         self.process.communicate()
+        self._logs.close()
 
 
 def pids(facts: dict[str, Any]) -> list[int]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.support.nursery import Forked, nursery
+from tests.support.process_logs import ProcessLog
 from tests.support.servers import PATIENCE
 
 SMARTGW = (sys.executable, "-m", "smartgw")
@@ -26,6 +27,7 @@ class Program(Forked):
         output, end = os.pipe()
         self.stdout = os.fdopen(output, encoding="utf-8")
         self._errors = os.memfd_create("errors")
+        self._checked_log = ProcessLog(" ".join(command), Path("/proc/self/fd"), str(self._errors))
         try:
             super().__init__(nursery().start(command, end, self._errors, cwd=cwd, env=env))
         finally:
@@ -48,6 +50,7 @@ class Program(Forked):
     def close(self) -> None:
         """Read no more of it."""
         self.stdout.close()
+        self._checked_log.close()
         os.close(self._errors)
 
 

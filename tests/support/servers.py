@@ -27,6 +27,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.support.nursery import Forked, measuring_coverage, nursery, takes
+from tests.support.process_logs import ProcessLog
 
 READY_SECONDS = 90.0
 PATIENCE = 50.0
@@ -130,6 +131,7 @@ class Server(abc.ABC):
         self.folder = Path(tempfile.mkdtemp(prefix="smartgw-test-"))
         self.port = free_port()
         self._process: subprocess.Popen[bytes] | Forked | None = None
+        self._checked_log = ProcessLog(type(self).__name__, self.folder, "log")
 
     @abc.abstractmethod
     def command(self) -> list[str]:
@@ -243,6 +245,7 @@ class Server(abc.ABC):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(5)
         self.kill()
+        self._checked_log.close()
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def __enter__(self) -> Self:

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from tests.support.paths import REPO
+from tests.support.process_logs import ProcessLog
 from tests.support.servers import PATIENCE, die_with, find_binary, free_port
 
 
@@ -37,6 +38,7 @@ class Terminal:
         self.ports: dict[str, str] = {}
         self.env = dict(os.environ)
         self.children: list[subprocess.Popen[str]] = []
+        self._logs = ProcessLog("terminal", folder, "**/*.log")
 
     def real(self, text: str) -> str:
         """A text of a page with the real ports."""
@@ -51,15 +53,16 @@ class Terminal:
         line = self.real(line)
         background = line.rstrip().endswith("&")
         bin = os.path.dirname(self.python)
-        child = subprocess.Popen(
-            ["sh", "-c", "exec " + line.rstrip().removesuffix("&") if background else line],
-            cwd=self.folder,
-            env=self.env | {"PATH": f"{bin}:{os.environ['PATH']}"},
-            stdout=subprocess.DEVNULL if background else subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
+        with open(self.folder / "background.log", "ab") as log:
+            child = subprocess.Popen(
+                ["sh", "-c", "exec " + line.rstrip().removesuffix("&") if background else line],
+                cwd=self.folder,
+                env=self.env | {"PATH": f"{bin}:{os.environ['PATH']}"},
+                stdout=log if background else subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                start_new_session=True,
+            )
         self.children.append(child)
         if background:
             return 0, ""
@@ -79,6 +82,7 @@ class Terminal:
             if child.poll() is None:
                 os.killpg(child.pid, signal.SIGTERM)
                 child.wait(60)
+        self._logs.close()
 
 
 class Demo(Terminal):

@@ -21,6 +21,7 @@ from tests.support.certs.pebble import Pebble
 from tests.support.demo import is_open
 from tests.support.dns.resolvers import Resolver
 from tests.support.gateway import wait_until
+from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program, run
 from tests.support.servers import PATIENCE, free_port
 from tests.support.tls import TlsDownstream
@@ -65,12 +66,14 @@ class Machine:
             "SMARTGW_DOMAINS__RESOLVERS": f"{host}:{port}",
             "SMARTGW_CERTS__HTTP_PORT": str(self.http),
         }
+        logs = ProcessLog("smartgw proxy", folder, "**/*.log")
         process = Program(command, env=os.environ | own)
         try:
             yield process
         finally:
             process.kill()
             process.communicate()
+            logs.close()
 
     def shown(self) -> bytes | None:
         """The certificate with which the app's answer comes, None where none comes."""

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
 from tests.support.plain_app import USED, use
+from tests.support.process_logs import ProcessLog
 from tests.support.servers import die_with, free_port
 
 AGENT = """
@@ -92,6 +93,7 @@ def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> N
     seed_file(tmp_path / "host.seed", host_id)
     address = f"http://127.0.0.1:{free_port()}"
     parent = os.getpid()
+    checked_log = ProcessLog(name, tmp_path, "log")
     with open(tmp_path / "log", "wb") as log:
         argv = [
             sys.executable,
@@ -118,5 +120,6 @@ def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> N
         assert server.wait(30) is not None
         wait_until(lambda: gateway.reason(host_id) == "left")
     finally:
+        checked_log.close()
         server.kill()
         server.wait()

@@ -86,6 +86,7 @@ def test_a_changed_file_applies(plugged: Plugged) -> None:
 
 
 @pytest.mark.parametrize("name", BAD)
+@pytest.mark.expected_traceback(r"plugins/interpreter\.py")
 def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
     """15.14: late, dead, raising or missing is 503, and the app gets nothing."""
     host = strict.bad_app(name)
@@ -97,6 +98,7 @@ def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
     assert strict.gateway.ask(passing.hostname).status == 200
 
 
+@pytest.mark.expected_traceback("PermissionError")
 def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
     """15.14: a long one comes whole, and none passes a plugin that fails."""
     text = bytes(range(256)) * 4_000
@@ -244,6 +246,7 @@ def test_the_circuit() -> None:
     assert not circuit.is_open(103.0 + SECONDS)
 
 
+@pytest.mark.expected_traceback("KeyError: 'a'")
 def test_errors_at_one_app_close_no_other(plugged: Plugged) -> None:
     """15.14: both name the same file, and the settings of one make it raise."""
     (plugged.files / "shared.py").write_text("def before_request(request): request.settings['a']")
