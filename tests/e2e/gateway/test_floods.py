@@ -5,9 +5,12 @@ The drills slow, fair, scarce and floods run the same scenarios at full scale an
 
 from __future__ import annotations
 
+import resource
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -139,51 +142,71 @@ def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
     greedy.close()
 
 
-# An idle gateway uses about 90 MiB, and shedding ends only below 80% of the limit.
-_MEMORY_MIB = 130
-_ADDRESS_SPACE_MIB = _MEMORY_MIB + 25
-_HEADS = (b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2, 3_000)
+_LARGE_HEAD = b"GET / HTTP/1.1\r\n" + (b"X-Filler: " + b"x" * 15_000 + b"\r\n") * 2
+_MAX_HEADS = 6_000
+_HEADROOM = 0.7
+"""The memory that a gateway may use beyond its idle size, as a fraction of that size. Shedding ends
+below 80% of the limit, so the idle size must be well under that."""
 
 
-@pytest.mark.parametrize(
-    ("limits", "limit", "attack"),
-    [
-        ({"memory_mib": _MEMORY_MIB}, "", _HEADS),
-        ({}, f"--as={_ADDRESS_SPACE_MIB * MIB}", _HEADS),
-        ({}, "--nofile=256", (b"", 300)),
-    ],
-    ids=["memory", "address space", "descriptors"],
-)
-def test_too_little(
-    cluster: Cluster, limits: dict[str, object], limit: str, attack: tuple[bytes, int]
-) -> None:
-    """3.11: when memory or descriptors are short, new connections are answered 503 with
-    Retry-After; what is there is served on, and all is well again by itself."""
-    Limited.limit = limit
+@dataclass(frozen=True)
+class IdleSize:
+    """Bytes that a gateway uses without traffic. They depend on the build and on the machine."""
+
+    resident: int
+    virtual: int
+
+
+@pytest.fixture(scope="module")
+def idle() -> IdleSize:
+    cluster = Cluster(enrolled=40)
+    try:
+        gateway = cluster.gateway()
+        assert gateway.ask(cluster.host().hostname).status == 200
+        pages = Path(f"/proc/{gateway.pid}/statm").read_text().split()
+    finally:
+        cluster.stop()
+    page = resource.getpagesize()
+    return IdleSize(resident=int(pages[1]) * page, virtual=int(pages[0]) * page)
+
+
+@pytest.mark.parametrize("scarce", ["memory", "address space", "descriptors"])
+def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
+    """3.11: When memory or descriptors run low, new connections get 503 with Retry-After, existing
+    ones are still served, and the gateway recovers by itself."""
+    headroom = int(idle.resident * _HEADROOM)
+    limits = {"connections_per_address": 2_000}
+    if scarce == "memory":
+        limits["memory_mib"] = (idle.resident + headroom) // MIB
+    Limited.limit = {
+        "memory": "",
+        "address space": f"--as={idle.virtual + headroom}",
+        "descriptors": "--nofile=256",
+    }[scarce]
     # Long enough for all heads to be held at once, however slowly they come.
-    deadlines = {**QUICK, "head": 45.0}
-    bounds = {**limits, "connections_per_address": 2_000}
-    changes: Config = {"deadlines": deadlines, "limits": bounds}
+    changes: Config = {"deadlines": {**QUICK, "head": 2 * PATIENCE}, "limits": limits}
     gateway = Limited(cluster, changes)
     cluster.gateways.append(gateway)
     gateway.start()
     other = cluster.host()
     many = Many(gateway.port)
-    say, count = attack
+    head = b"" if scarce == "descriptors" else _LARGE_HEAD
+
+    def flood_until_shed() -> bool:
+        # Only a connection that arrives after the gateway has noticed is refused.
+        many.add(100 if many.open < _MAX_HEADS else 1, addresses(20), head, rate=6_000)
+        many.look(0.05)
+        return many.answers["503"] > 0
+
     with Others(gateway, other) as others:
         log = len(gateway.log())
-        for _ in range(5):
-            many.add(count // 5, addresses(20), say, rate=6_000)
-            many.look()
-        many.look(0.3)
-        shed = many.answers["503"]
+        wait_until(flood_until_shed, what="a connection to be refused")
         assert gateway.running
         many.close()
         wait_until(lambda: _serves(gateway, other), what="an answer on a new connection")
-    assert shed > 0
-    assert shed == many.retry_after
+    assert many.answers["503"] == many.retry_after
     assert others.served
-    assert resident(gateway) < _MEMORY_MIB * MIB
+    assert resident(gateway) < idle.resident + headroom
     assert len(gateway.log()) - log < 2_000
 
 
