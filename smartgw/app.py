@@ -610,6 +610,10 @@ class SmartGateway:
         """Return a host, or None if it is unknown."""
         return self._hosts.find(host_id)
 
+    async def routing_updated(self) -> None:
+        """Wait until every process of this gateway routes by the changes it has received so far."""
+        await self._data_plane.in_force()
+
     async def explain(self, question: Question) -> dict[str, Any] | None:
         """Explain how a request would be routed.
 

@@ -110,6 +110,9 @@ class GatewayView(Protocol):
     async def drain_host(self, host_id: str, *, undo: bool) -> bool:
         """Drain a host, or undo that. Return False if it is unknown."""
 
+    async def routing_updated(self) -> None:
+        """Wait until every process of this gateway routes by the changes it has received so far."""
+
     async def explain(self, question: Question) -> dict[str, Any] | None:
         """Explain how a request would be routed.
 

@@ -1,6 +1,7 @@
 """Gives each write its author, and lets it wait for all gateways: `?wait=` (contract 16.4)."""
 
 import asyncio
+import contextlib
 import re
 from dataclasses import replace
 from typing import Final
@@ -18,6 +19,9 @@ from smartgw.state.durable import AUTHORSHIP, Authorship
 
 _MOST_FOLLOWED: Final = 256
 """Changes whose end is awaited for the audit log at one time. Others are told as they stand."""
+ROUTING_TIMEOUT: Final = 2.0
+"""Seconds that a write waits for this gateway's own routing table. The change is stored either way,
+so a frozen worker or very large rules must not hold up the response."""
 
 
 class Waits:
@@ -50,6 +54,10 @@ class Waits:
             generation = by.generation or durable.desired.generation
             reply = replace(reply, fields={**reply.fields, GENERATION_FIELD: str(generation)})
             if not seconds:
+                # Whoever sends a request to this gateway next expects the change to apply.
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(ROUTING_TIMEOUT):
+                        await self._gateway.routing_updated()
                 return reply
             answers = await self._gateway.watch.answers(
                 generation, seconds, by.standing, by.tenants

@@ -215,6 +215,9 @@ class FakeGateway:
     def host(self, host_id: str) -> FakeHost | None:
         return next((host for host in self.all_hosts if host.host_id == host_id), None)
 
+    async def routing_updated(self) -> None:
+        pass
+
     async def explain(self, question: Question) -> dict[str, Any] | None:
         return None if self.broken else dict(self.explained)
 

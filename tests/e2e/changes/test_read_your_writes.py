@@ -1,0 +1,22 @@
+"""A gateway applies a write to its own traffic before it answers the write."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.plugin_gateway import Plugged
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_next_request_meets_the_new_rules(tmp_path: Path, workers: int) -> None:
+    """16.4: Rules are compiled in slices, between which the gateway serves requests."""
+    with Plugged(tmp_path, {"processes": {"workers": workers}}) as plugged:
+        host = plugged.app([])
+        for status in (401, 402, 403, 404, 405):
+            routes = [
+                {"name": f"page-{number}", "match": [{"path": f"/{status}/{number}"}]}
+                for number in range(60)
+            ]
+            rules = {"routes": routes, "plugins": [{"respond": {"status": status}}]}
+            plugged.put(host.app, "/rules", rules)
+            assert plugged.gateway.ask(host.hostname, f"/{status}/0").status == status
