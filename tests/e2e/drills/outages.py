@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import struct
 import sys
 import threading
 import time
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw_hosts.protocol.messages import MessageKind
+from tests.support import stepped_clock
 from tests.support.gateway import Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.servers import Nats
 
@@ -48,23 +50,16 @@ class SteppedGateway(Gateway):
     """A gateway whose wall clock can be stepped while it runs; the monotonic one stays true."""
 
     def command(self) -> list[str]:
-        assert FAKETIME is not None, "install libfaketime"
-        return [
-            "env",
-            f"LD_PRELOAD={FAKETIME}",
-            f"FAKETIME_TIMESTAMP_FILE={self.folder / 'clock'}",
-            # Without a cache every clock read parses the file. On a busy machine the gateway then
-            # falls so far behind on heartbeats that it rejects them as stale.
-            "FAKETIME_CACHE_DURATION=1",
-            "FAKETIME_DONT_FAKE_MONOTONIC=1",
-            *super().command(),
-        ]
+        python, _, _, *arguments = super().command()
+        # -P keeps the other modules in tests/support from shadowing real ones.
+        return [python, "-P", stepped_clock.__file__, str(self.folder / "clock"), *arguments]
 
     def step(self, seconds: int) -> None:
-        """Let its wall clock be so many seconds from the true one."""
-        fresh = self.folder / "clock.new"
-        fresh.write_text(f"{seconds:+d}\n")
-        fresh.replace(self.folder / "clock")
+        """Set the gateway's wall clock this many seconds ahead of the true one."""
+        clock = self.folder / "clock"
+        clock.touch()
+        with clock.open("r+b") as file:
+            file.write(struct.pack("q", seconds))
         if self.running:
             wait_until(lambda: abs(self._clock_offset() - seconds) < 60, what="the clock to step")
 

@@ -8,8 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.drills.outages import FAKETIME, OUTAGES, Scale, sit_out
-from tests.support.servers import MissingProgram
+from tests.e2e.drills.outages import OUTAGES, Scale, sit_out
 
 SHORT = Scale(outage=2.5, stop=2.5, heartbeat=0.3, hosts=6)
 AT_ONCE = 4
@@ -23,7 +22,7 @@ def outages() -> Iterator[Outages]:
         yield {
             name: threads.submit(sit_out, outage, SHORT)
             for name, outage in OUTAGES.items()
-            if name != "killed" and (name != "stepped" or FAKETIME is not None)
+            if name != "killed"
         }
 
 
@@ -54,8 +53,6 @@ def test_the_gateway_is_stopped(outages: Outages) -> None:
 
 def test_the_clock_steps(outages: Outages) -> None:
     """1.7: A wall clock that jumps by an hour either way demotes nobody and fails no request."""
-    if FAKETIME is None:
-        raise MissingProgram("libfaketime")
     assert "0 of 6 hosts lost" in outages["stepped"].result()
 
 
