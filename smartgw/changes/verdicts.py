@@ -2,8 +2,10 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Final
 
+from smartgw.callers.rights import UNBOUNDED, ServiceRights
 from smartgw.problems.report import GatewayReport, ReportedRefusal
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused, authorship
@@ -32,16 +34,30 @@ class GatewayAnswers:
     silent: list[str] = field(default_factory=list)
     final: bool = True
 
-    def for_tenant(self, others: Collection[str]) -> "GatewayAnswers":
-        """Return them without the gateways of others, and without details, which name apps."""
+    def for_tenant(self, own: Collection[str], others: Collection[str]) -> "GatewayAnswers":
+        """Return the answers as a tenant may see them.
+
+        The platform's gateways are numbered instead of named. Details of refusals are removed,
+        because they name apps.
+
+        Args:
+            own: The tenant's remote gateways, which keep their names.
+            others: The remote gateways of other tenants, which are omitted.
+        """
+        numbers = count(1)
+        shown = {
+            name: name if name in own else f"platform/{next(numbers)}"
+            for name in (*self.acked, *self.refused, *self.silent)
+            if name not in others
+        }
         return GatewayAnswers(
-            [name for name in self.acked if name not in others],
+            [shown[name] for name in self.acked if name in shown],
             {
-                name: refusal.model_copy(update={"detail": ""})
+                shown[name]: refusal.model_copy(update={"detail": ""})
                 for name, refusal in self.refused.items()
-                if name not in others
+                if name in shown
             },
-            [name for name in self.silent if name not in others],
+            [shown[name] for name in self.silent if name in shown],
         )
 
     def members(self) -> dict[str, object]:
@@ -87,15 +103,22 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
                 needed.setdefault((kind, form, tenants_of(desired, record)), key)
     reporting = [report for report, current in reports if current] if needed else []
     author = authorship()
-    if author is None or author.rights.sees(None):
+    rights = UNBOUNDED if author is None else author.rights
+    if rights.sees(None):
         reporting = [report for report in reporting if not report.tenants]
     for (kind, form, tenants), key in needed.items():
         # A gateway apart can hold up its own tenants only.
         getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})
-        older = sorted(one.name for one in getting if (one.reads or {}).get(kind, 0) < form)
+        too_old = [one for one in getting if (one.reads or {}).get(kind, 0) < form]
+        older = sorted({one.name if _may_name(rights, one) else "a gateway" for one in too_old})
         if older:
             message = (
                 f"the version of {', '.join(older[:10])} is too old to read this "
                 f"({subject_of(key)}); upgrade or stop it first"
             )
             raise ChangeRefused("older_gateway", message, {"gateways": older})
+
+
+def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
+    """A tenant may know the names of its own remote gateways only."""
+    return all(map(rights.sees, report.tenants or (None,)))

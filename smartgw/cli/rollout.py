@@ -1,6 +1,7 @@
 """`smartgw rollout`: shows rollouts, and starts, promotes or aborts one (contract 16.12)."""
 
 import argparse
+import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -8,7 +9,7 @@ from urllib.parse import quote
 
 from smartgw.cli import CommandError, progress
 from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done, endpoints
-from smartgw.cli.layout import beside, duration, listing, show, tell
+from smartgw.cli.layout import beside, duration, listing, plural, show, tell
 from smartgw.cli.parser import argument, between
 
 HELP = "show changes on their way through the gateways; promote or abort one"
@@ -53,7 +54,14 @@ OPTIONS: Final = (
         "--promote-after",
         metavar="SECONDS",
         type=between(0, 2_592_000),
-        help="let the rollout go on by itself after each pause, and wait for its end",
+        help="promote each wave after this pause once enough requests have tried it, and wait for "
+        "the rollout to end",
+    ),
+    argument(
+        "--min-requests",
+        metavar="N",
+        type=between(1, 10**9),
+        help="requests that must try a wave before it is evaluated or promoted (default: 200)",
     ),
     argument("--no-start", action="store_true", help="make the rollout, and let it wait"),
 )
@@ -87,14 +95,18 @@ def run(args: argparse.Namespace) -> int:
 
 def asked(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
     """Return the member `rollout` of a change, if any: the `OPTIONS` over what a file has."""
-    if not (args.rollout or written) and (args.no_start or args.promote_after is not None):
-        raise CommandError("--promote-after and --no-start are for a rollout; add --rollout canary")
+    has_options = args.no_start or args.min_requests or args.promote_after is not None
+    if has_options and not (args.rollout or written):
+        options = "--min-requests, --promote-after and --no-start"
+        raise CommandError(f"{options} are for a rollout; add --rollout canary")
     wanted = {"strategy": written} if isinstance(written, str) else written or {}
     if isinstance(wanted, dict):
         if args.rollout is not None:
             wanted = {**wanted, "strategy": args.rollout, "waves": None}
         if args.promote_after is not None:
             wanted = {**wanted, "promote_after": args.promote_after}
+        if args.min_requests is not None:
+            wanted = {**wanted, "min_requests": args.min_requests}
     return {"rollout": wanted} if wanted else {}
 
 
@@ -128,8 +140,14 @@ def _follow(
 ) -> Shown:
     """Wait for a rollout, at `most` some seconds. Raises CommandError."""
     begun = answered_at = time.monotonic()
+    explained_wave = 0
     try:
         while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
+            # A pipeline has no progress line, and its log should show why it is waiting.
+            if rollout["state"] == "paused" and rollout["why"] and rollout["wave"] > explained_wave:
+                explained_wave = rollout["wave"]
+                progress.clear()
+                print(f"Rollout {rollout['id']} is waiting: {rollout['why']}", file=sys.stderr)
             if most is not None and time.monotonic() > begun + most:
                 raise CommandError(
                     f"after {most} s it goes on; see: smartgw rollout {rollout['id']}"
@@ -165,12 +183,13 @@ def _lines(rollout: Shown) -> Iterator[str]:
     strategy, approvers = rollout["strategy"], rollout["approved_by"]
     approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
     pause = strategy["promote_after"] if rollout["state"] == "paused" else None
+    tried = f"{strategy['min_requests']:,} requests under the new rules"
     facts = {
         "why": rollout["why"],
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
-        "goes on": "" if pause is None else f"by itself, after a pause of {duration(pause)}",
+        "goes on": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
         **{
             f"{side} rules": f"{count['wrong']:,} of {count['requests']:,} requests went wrong"
             for side, count in (rollout["traffic"] or {}).items()
@@ -188,7 +207,12 @@ def _lines(rollout: Shown) -> Iterator[str]:
         for one in rollout["gateways"]
     ]
     yield ""
-    yield from listing(("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER"), rows, "no gateway is left")
+    hidden = rollout.get("hidden_gateways", 0)
+    if rows or not hidden:
+        heads = ("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER")
+        yield from listing(heads, rows, "no gateway is left")
+    if hidden:
+        yield f"Not listed: {plural(hidden, 'gateways')} of the platform."
     acts = [*rollout["acts"]]
     if acts:
         silent = (one["gateway"] for one in rollout["gateways"] if one["answer"] == "silent")

@@ -79,7 +79,7 @@ def run(args: argparse.Namespace) -> int:
             raise _invalid(args.file, text, [(pointer, answer.error.removeprefix(f"{pointer}: "))])
         written = known.found(gateways, args.app, answer, (200, 201))
         advice = [f"note: {each['message']}" for each in written["advice"]]
-        become = "stored" if query or advice else "in force"
+        become = "stored" if query else "in force"
         return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
     value = _current(gateways, path)
     tell(value, _order(_table(args.app, value)), as_json=args.json)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from smartgw.problems.report import FORGOTTEN, MAX_GATEWAYS, SILENT, GatewayReport, ReportedRollout
-from smartgw.rollouts.core.machine import ActRefused, RolloutMachine
+from smartgw.rollouts.core.machine import ActRefused, RolloutMachine, is_pause_over
 from smartgw.rollouts.core.progress import RolloutState, WaveAnswer
 from smartgw.rollouts.core.traffic import SideCount, total
 from smartgw.rollouts.rollout import Rollout, takes_part
@@ -104,7 +104,8 @@ class Hearing:
         for name in self.present(None if rollout.by_operator else rollout.tenants, now):
             if now - self._heard[name][1] < patience:  # else it may have been removed
                 machine.join(name)
-        machine.compare(*self.traffic(rollout))
+        new, old = self.traffic(rollout)
+        machine.compare(new, old)
         for name in progress.members:
             if quiet[name] >= FORGOTTEN or self._has_left(name, rollout, now - lately):
                 machine.leave(name)
@@ -114,7 +115,25 @@ class Hearing:
         if hears and now - self._listening >= patience:
             machine.expire()
         if progress.state is RolloutState.PAUSED and self._is_sure(rollout, now - lately):
-            machine.promote_if_due()
+            machine.promote_if_due(new.requests)
+
+    def why_not_promoted(self, rollout: Rollout, unix_time: float) -> str:
+        """Return why an overdue promotion is waiting for traffic, or an empty string."""
+        if not is_pause_over(rollout.strategy, rollout.progress, unix_time):
+            return ""
+        new, _ = self.traffic(rollout)
+        needed = rollout.strategy.min_requests
+        if new.requests >= needed:
+            return ""
+        return (
+            f"{new.requests:,} of the {needed:,} requests needed for automatic promotion "
+            f"(min_requests) have tried the new rules in wave {rollout.progress.wave}; wait for "
+            f"more traffic, or promote it manually with: smartgw rollout {rollout.id} promote"
+        )
+
+    def remote_gateways(self) -> dict[str, Collection[str]]:
+        """Return the tenants of each remote gateway that has reported."""
+        return {name: one.tenants for name, (one, _) in self._heard.items() if one.tenants}
 
     def remove(self, machine: RolloutMachine, rollout: Rollout, gateway: str, now: float) -> None:
         """Take an operator's word that a silent gateway is gone. Raises ActRefused."""

@@ -118,9 +118,13 @@ class Rollouts:
                 await self._participant.follow(self._gateway.acceptance.desired)
 
     def faults(self) -> Iterator[PartFault]:
-        """Yield a fault for each rollout that needs an operator because something has failed."""
+        """Yield a fault for each rollout that needs an operator: it has failed or lacks traffic."""
         for rollout in self._known.values():
-            if why := _stuck(rollout):
+            why = _stuck(rollout)
+            # A remote gateway does not see the traffic of the other gateways.
+            if not why and self.lease is not None:
+                why = self.hearing.why_not_promoted(rollout, time.time())
+            if why:
                 facts = {"rollout": rollout.id, "why": why}
                 yield PartFault(
                     ProblemId.ROLLOUT_STUCK, facts, Subject(SubjectKind.ROLLOUT, rollout.id)

@@ -183,6 +183,11 @@ class ApplyApi:
             await self._audit.note_all(call.service, call.request_id, action, changed)
             changed = [{"record": one["record"], "action": one["action"]} for one in changed]
         advice = [*_opened(committed), *await self._aside.run(call.tenants, self._advice, document)]
+        if rollout and rollout["waves"] == 1 and rollout["strategy"]["strategy"] == "staged":
+            advice.append(
+                "with one gateway, a staged rollout has a single wave, so no request tries the "
+                "change before it is complete; use the canary strategy instead"
+            )
         return Reply(
             {
                 "generation": committed.generation,

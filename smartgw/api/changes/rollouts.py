@@ -24,6 +24,7 @@ from smartgw.rollouts.core.machine import ActRefused, RolloutMachine, planned
 from smartgw.rollouts.core.pieces import FIRST
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.core.strategy import Strategy
+from smartgw.rollouts.hearing import Hearing
 from smartgw.rollouts.leader import RolloutEvents, advance
 from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
 from smartgw.rollouts.service import Rollouts
@@ -211,9 +212,10 @@ class RolloutsApi:
 
     async def _list(self, call: Call) -> Reply:
         call.need()
-        desired = self._parts()[0].desired
+        durable, rollouts = self._parts()
+        desired = durable.desired
         seen = (one for one in rollouts_in(desired) if _sees(call, one))
-        return Reply({"rollouts": [_summary(call, one, desired) for one in seen]})
+        return Reply({"rollouts": [_summary(call, one, desired, rollouts.hearing) for one in seen]})
 
     async def _show(self, call: Call) -> Reply:
         with contextlib.suppress(ApiError):
@@ -267,12 +269,17 @@ class RolloutsApi:
         return rollout
 
     def _view(self, call: Call, rollout: Rollout) -> dict[str, Any]:
-        """Return a rollout as `RolloutView`. Only the platform sees its gateways."""
+        """Return a rollout as `RolloutView`. A tenant sees only its own remote gateways."""
         (durable, rollouts), progress = self._parts(), rollout.progress
         hearing, platform = rollouts.hearing, call.sees(None)
         said, (new, old) = hearing.said(rollout), hearing.traffic(rollout)
         compared = progress.wave and progress.state in _NEXT
         over = not generation_of(durable.desired, rollout.id, FIRST)
+        own = {
+            name
+            for name, tenants in hearing.remote_gateways().items()
+            if all(map(call.sees, tenants))
+        }
         gateways = [
             {
                 "gateway": name,
@@ -282,13 +289,15 @@ class RolloutsApi:
                 "refusal": said[name].refusal if name in said else "",
             }
             for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
+            if platform or name in own
         ]
         return {
-            **_summary(call, rollout, durable.desired),
+            **_summary(call, rollout, durable.desired, hearing),
             "strategy": rollout.strategy.model_dump(),
             "approved_by": progress.approved_by,
             "leader": hearing.leader(time.monotonic()) if platform and not over else None,
-            "gateways": gateways if platform else [],
+            "gateways": gateways,
+            "hidden_gateways": len(progress.members) - len(gateways),
             "traffic": {"new": new._asdict(), "old": old._asdict()} if compared else None,
         }
 
@@ -299,7 +308,7 @@ class RolloutsApi:
         return durable, rollouts
 
 
-def _summary(call: Call, rollout: Rollout, desired: Desired) -> dict[str, Any]:
+def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -> dict[str, Any]:
     """Return a rollout as `RolloutSummary`."""
     progress = rollout.progress
     state, acts = progress.state, _NEXT.get(progress.state, [])
@@ -307,13 +316,14 @@ def _summary(call: Call, rollout: Rollout, desired: Desired) -> dict[str, Any]:
         acts = ["approve", "abort"]
     if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST):
         state = RolloutState.RUNNING  # until its records are stored
+    why = progress.why if call.sees(None) else _GATEWAY.sub("a gateway", progress.why)
     return {
         "id": rollout.id,
         "state": state,
         "wave": progress.wave,
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
-        "why": progress.why if call.sees(None) else _GATEWAY.sub("a gateway", progress.why),
+        "why": why or hearing.why_not_promoted(rollout, time.time()),
         "records": [*map(name_of, rollout.keys)],
         "record_count": rollout.records,
         "author": rollout.author,

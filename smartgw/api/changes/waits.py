@@ -63,9 +63,9 @@ class Waits:
                 generation, seconds, by.standing, by.tenants
             )
             if not call.sees(None):
-                reports = self._gateway.watch.sharing()
-                others = {one.name for one, _ in reports if not all(map(call.sees, one.tenants))}
-                answers = answers.for_tenant(others)
+                remote = [one for one, _ in self._gateway.watch.sharing() if one.tenants]
+                own = {one.name for one in remote if all(map(call.sees, one.tenants))}
+                answers = answers.for_tenant(own, others={one.name for one in remote} - own)
             return _with(reply, {"generation": generation, **answers.members()})
 
         return operation, write

@@ -29,7 +29,10 @@ class RolloutSummary(Model):
         examples=[14],
         description="That of its start or its rollback. Once it is complete, that of its change.",
     )
-    why: str = Field(examples=[""], description="What has stopped it, or rolled it back.")
+    why: str = Field(
+        examples=[""],
+        description="Why it was stopped or rolled back, or why its promotion is overdue.",
+    )
     records: list[str] = Field(examples=[["rules/shop"]], description="The first that it changes.")
     record_count: int = Field(examples=[1])
     author: str = Field(examples=["deploy"])
@@ -69,7 +72,12 @@ class RolloutView(RolloutSummary):
     strategy: Strategy
     approved_by: list[str] = Field(examples=[["ops-1"]])
     leader: str | None = Field(examples=["eu-1/gw-1"], description="The gateway that judges it.")
-    gateways: list[RolloutGateway]
+    gateways: list[RolloutGateway] = Field(
+        description="A tenant's token sees only the tenant's own remote gateways."
+    )
+    hidden_gateways: int = Field(
+        examples=[0], description="The number of gateways in the rollout that are not listed."
+    )
     traffic: RolloutTraffic | None = Field(description="null unless two sets of rules are in use.")
 
 

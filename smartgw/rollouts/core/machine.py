@@ -34,6 +34,13 @@ def planned(
     return RolloutProgress(waves=len(waves), generation=generation, since=now, members=members)
 
 
+def is_pause_over(strategy: Strategy, progress: RolloutProgress, now: float) -> bool:
+    """Return whether a rollout has been paused for `promote_after` seconds."""
+    if progress.state is not RolloutState.PAUSED or strategy.promote_after is None:
+        return False
+    return now - progress.since >= strategy.promote_after
+
+
 class RolloutMachine:
     """Takes the events of one moment. `progress` then says what each gateway should have.
 
@@ -132,10 +139,14 @@ class RolloutMachine:
         }
         self.hear(late, {})
 
-    def promote_if_due(self) -> None:
-        """Tell the next wave if the pause has lasted for `promote_after`."""
-        after, paused = self._strategy.promote_after, self.progress.state is RolloutState.PAUSED
-        if paused and after is not None and self._now - self.progress.since >= after:
+    def promote_if_due(self, requests: int) -> None:
+        """Start the next wave once the pause is over and enough requests have tried this wave.
+
+        Args:
+            requests: The number of requests under the new rules in the current wave.
+        """
+        due = is_pause_over(self._strategy, self.progress, self._now)
+        if due and requests >= self._strategy.min_requests:
             self._tell_next()
 
     # ---- transitions ----

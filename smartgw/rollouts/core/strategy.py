@@ -67,7 +67,8 @@ class Strategy(RolloutValue):
         ge=0,
         le=30 * 86_400,
         examples=[300],
-        description="Seconds after which a paused rollout goes on by itself.",
+        description="Seconds after which a paused rollout is promoted automatically, provided "
+        "that `min_requests` requests have tried the wave.",
     )
     max_failures: int = Field(
         default=0, ge=0, le=1000, examples=[0], description="Gateways of a wave that may fail."
@@ -90,7 +91,8 @@ class Strategy(RolloutValue):
         ge=1,
         le=10**9,
         examples=[200],
-        description="Requests under the new rules from which traffic is judged.",
+        description="Requests under the new rules that a wave needs before its traffic is "
+        "evaluated, and before it is promoted automatically.",
     )
     approvals: int = Field(
         default=0,

@@ -118,12 +118,17 @@ def disturbed(
 
 def beside(gateways: Sequence[Gateway]) -> bool:
     """Return whether two rollouts complete while plain writes go on, 1,000 at least."""
-    by_itself = {**WAVES, "promote_after": 0}
 
     def roll(number: int) -> float:
         begun = time.monotonic()
-        rollout = Rolling(gateways[number], by_itself, apps={f"rolled-{number}": {"limit": 9}})
-        rollout.reach("complete", "start")
+        rollout = Rolling(gateways[number], WAVES, apps={f"rolled-{number}": {"limit": 9}})
+        rollout.act("start")
+
+        def is_complete() -> bool:
+            rollout.act("promote")  # refused unless the rollout is paused
+            return bool(rollout.shown()["state"] == "complete")
+
+        wait_until(is_complete, 120, rollout.shown)
         return time.monotonic() - begun
 
     times: list[float] = []

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -248,7 +249,11 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
     assert "rolled back" in smartgw("rollout", rollout_id, "abort")
     assert "aborted by" in smartgw("rollout", rollout_id, "--watch", code=1)
     # The aborted one does not hold the next one up (Argo Rollouts 2048).
-    out = smartgw("apply", str(file), "--rollout", "staged", "--promote-after", "0")
+    automatic = ("--rollout", "staged", "--promote-after", "0", "--min-requests", "5")
+    with ThreadPoolExecutor(1) as pool:
+        applying = pool.submit(smartgw, "apply", str(file), *automatic)
+        wait_until(lambda: served(pair, app) and applying.done(), 120)
+    out = applying.result()
     # A success shows nothing that looks like a failure (flyctl 72).
     assert ": complete" in out
     assert out.count("acked") == len(pair)
@@ -256,6 +261,33 @@ def test_the_commands(pair: Pair, app: str, tmp_path: Path) -> None:
     assert served(pair, app) == [{"new"}, {"new"}]
     assert "complete" in smartgw(*out.split()[-2:], "--rollout", "immediate")
     assert served(pair, app) == [{"old"}, {"old"}]
+
+
+def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -> None:
+    """16.12: broken rules that no request has tried wait, and every interface says why."""
+    file = tmp_path / "change.json"
+    file.write_text(json.dumps({"rules": {app: NOWHERE}}))
+    endpoint = ("--endpoint", f"127.0.0.1:{pair[0].internal_port}")
+    rollout = Rolling(pair[0], {"strategy": "canary", "promote_after": 0}, rules={app: NOWHERE})
+    why = rollout.reach("paused", "start")["why"]
+    assert why.startswith("0 of the 200 requests")
+    assert why.endswith(f"smartgw rollout {rollout.id} promote")
+    wait_until(lambda: all(why in str(call(gateway, "GET", "problems")) for gateway in pair))
+    assert "0 of the 200 requests" in run("rollout", rollout.id, *endpoint)[1]
+    assert rollout.shown()["state"] == "paused"
+    rollout.reach("rolled_back", "abort")
+
+    with ThreadPoolExecutor(1) as pool:
+        automatic = ("--rollout", "canary", "--promote-after", "0")
+        applying = pool.submit(run, "apply", str(file), *automatic, *endpoint)
+
+        def newest() -> Any:
+            return call(pair[0], "GET", "rollouts")["rollouts"][0]
+
+        wait_until(lambda: newest()["state"] == "paused", 60)
+        assert run("rollout", newest()["id"], "promote", *endpoint)[0] == 0
+    assert applying.result()[0] == 0
+    assert served(pair, app) == [{"404"}, {"404"}]
 
 
 async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chromium) -> None:

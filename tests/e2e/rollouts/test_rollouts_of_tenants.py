@@ -101,6 +101,22 @@ def test_a_catalogue_keeps_its_deployments(platform: Platform) -> None:
     rollout.reach("rolled_back", "abort")
 
 
+def test_a_tenant_does_not_see_the_names_of_the_platforms_gateways(
+    platform: Platform, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """16.4, 16.16: they are counted, so a healthy rollout does not look abandoned."""
+    token = issuing.token(tenants=["gamma"])
+    assert platform.done("PUT", "apps/quiet?wait=30", {}, token)["acked"] == ["platform/1"]
+    change = {"rules": {"quiet": marked("new")}, "rollout": "canary"}
+    rollout_id = platform.done("POST", "changes", change, token)["rollout"]["id"]
+    assert main(["rollout", rollout_id, "start", "--endpoint", platform.url, "--token", token]) == 0
+    out = capsys.readouterr().out
+    assert "Not listed: 1 gateway of the platform." in out
+    assert "no gateway is left" not in out
+    assert name_of(platform.gateway) not in out
+    platform.done("POST", f"rollouts/{rollout_id}/abort", token=token)
+
+
 def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -> None:
     """16.9, 16.11, 16.18: those of others neither reach it nor count on it. It answers probes."""
     (edge,) = platform.cluster.start(platform.apart("edge-1", "acme"))
@@ -117,6 +133,9 @@ def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -
     )
     own.reach("paused", "start")
     assert served(both, "shop") == [{"new"}, {"old"}]
+    seen = platform.done("GET", f"rollouts/{own.id}", token=issuing.token(tenants=["acme"]))
+    assert [one["gateway"] for one in seen["gateways"]] == ["c1/edge-1"]
+    assert seen["hidden_gateways"] == 1
     wait_until(lambda: own.shown()["traffic"]["new"]["requests"] == 20)
     bundle = platform.done("GET", "bundle?gateway=edge-1").decode()
     assert (f"rollouts.{own.id}." in bundle, f"rollouts.{foreign.id}." in bundle) == (True, False)

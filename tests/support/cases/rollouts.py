@@ -33,7 +33,8 @@ def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str
     elif event != "time":
         {"join": machine.join, "leave": machine.leave}[event](step["gateway"])
     machine.expire()
-    machine.promote_if_due()
+    # These cases are about time, so every wave has had enough traffic.
+    machine.promote_if_due(requests=10**9)
     return None
 
 

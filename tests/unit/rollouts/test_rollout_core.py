@@ -111,14 +111,26 @@ def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
         machine.act("abort", "me", "me")
         led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
     for now in (30, 31):
-        led.at(now, "abc")
+        led.at(now, "abc", new=(200, 0))
     assert {*map(led.rollout.progress.share, NAMES)} == {share}
 
 
 def test_a_dead_canary_is_not_promoted() -> None:
     """16.12: `promote_after` may be shorter than the time after which silence counts."""
     led = Led(promote_after=10)
-    assert [led.at(10, "ac"), led.at(11, "abc"), led.at(12, "abc")] == ["paused", *["running"] * 2]
+    assert led.at(1, "abc", new=(200, 0)) == "paused"
+    assert led.at(10, "ac") == "paused"
+    assert led.at(11, "abc", new=(200, 0)) == "running"
+
+
+def test_promotion_waits_for_enough_requests() -> None:
+    """16.12: requests under the old rules do not count, and the wait is explained once overdue."""
+    led = Led(promote_after=10, min_requests=5)
+    assert led.hearing.why_not_promoted(led.rollout, 9) == ""
+    assert led.at(10, "abc", old=(1000, 0)) == "paused"
+    assert led.at(11, "b", new=(4, 0)) == "paused"
+    assert led.hearing.why_not_promoted(led.rollout, 11).startswith("4 of the 5 requests")
+    assert led.at(12, "b", new=(5, 0)) == "running"
 
 
 @pytest.mark.parametrize(("then", "stays"), [("abc", True), ("ac", False)])
@@ -146,7 +158,7 @@ def test_a_killed_gateway_can_be_removed() -> None:
 def test_a_change_that_nobody_tries_is_not_promoted() -> None:
     """16.12: its only gateway has ended."""
     led = Led(promote_after=10)
-    led.at(1, "b", leaving=True)
+    led.at(1, "b", leaving=True, new=(200, 0))
     assert [led.at(5, "ac"), led.at(20, "ac")] == ["paused", "paused"]
 
 

@@ -409,7 +409,7 @@ function rollout(one) {
       ["State", html`${stage(one)}, for ${since(one.changed_at)}`],
       ["Why", one.why],
       ["Wave", `${one.wave} of ${one.waves}`],
-      ["Goes on by itself", pause !== null && one.state === "paused" ? `after a pause of ${lasting(pause)}` : ""],
+      ["Goes on by itself", pause !== null && one.state === "paused" ? `after ${lasting(pause)} and ${one.strategy.min_requests} requests under the new rules` : ""],
       ["Changes", records(one, 20)],
       ["By", one.author],
       ["Note", one.note],
