@@ -733,6 +733,11 @@ class SmartGateway:
         """Whether all known gateways of the cluster have reported lately."""
         return self._watch is not None and self._watch.hears_all
 
+    @property
+    def unknown_places(self) -> Sequence[TunnelPlace]:
+        """Where hosts should search for gateways that this one cannot hear."""
+        return () if self._watch is None else self._watch.unknown_places()
+
     def tell_places(self, places: Sequence[TunnelPlace]) -> None:
         """Pass the places on to the processes that have tunnels."""
         self._data_plane.tell_places(places)

@@ -302,6 +302,21 @@ class ProblemWatch:
         """Return the last reports of the cluster's other gateways that need tunnels."""
         return list(self._book.dialled(self._cluster, time.monotonic()))
 
+    def unknown_places(self) -> Sequence[TunnelPlace]:
+        """Return where hosts should search for gateways that this one cannot hear (13.13).
+
+        The result is empty if `siblings` is known to be complete.
+        """
+        if self._bus is None:
+            return ()
+        # A NATS server that is cut off from the others accepts connections, but has no live state.
+        if self.connected and self._gateway.mode != "last_good" and self.hears_all:
+            return ()
+        reports = (report for report, _ in self._book.last(time.monotonic()))
+        siblings = (one for one in reports if one.cluster == self._cluster and not one.tenants)
+        urls = {url for report in siblings for _, url in report.places}
+        return [TunnelPlace(place_id="", url=url) for url in sorted({"", *urls})]
+
     @property
     def hears_all(self) -> bool:
         """Whether all known gateways of the cluster have reported lately."""

@@ -140,6 +140,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         region=args.region,
         version=args.app_version,
         boot_file=args.key.with_name(f"{args.key.name}.boot"),
+        gateways_file=args.key.with_name(f"{args.key.name}.gateways"),
         guard=WriteGuard(args.cluster, lambda: apps, args.gateway, tls) if args.gateway else None,
         http2=args.http2,
         deployments=dict(args.deployment or ()),

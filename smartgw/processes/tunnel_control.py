@@ -103,6 +103,10 @@ class TunnelGateway(Protocol):
     def hears_all(self) -> bool:
         """Whether all known gateways of the cluster have reported lately."""
 
+    @property
+    def unknown_places(self) -> Sequence[TunnelPlace]:
+        """Where hosts should search for gateways that this one cannot hear."""
+
     def tell_places(self, places: Sequence[TunnelPlace]) -> None:
         """Pass the places on to the processes that have tunnels."""
 
@@ -459,7 +463,7 @@ class HostTunnels:
     def _tell(self) -> None:
         gateway, own = self._gateway, self._gateway.own_places
         others = (TunnelPlace(*one) for report in gateway.siblings for one in report.places)
-        places = (*own, *others)
+        places = (*own, *others, *gateway.unknown_places)
         if places != self._places:
             self._places = places
             gateway.tell_places(places)

@@ -155,8 +155,12 @@ class Tunnels:
         listed = [
             {"id": one.place_id, "url": one.url} if one.url else {"id": one.place_id}
             for one in places
+            if one.place_id
         ]
-        self._places = json.dumps({"place": self._place_id, "places": listed}).encode()
+        message: dict[str, object] = {"place": self._place_id, "places": listed}
+        if unknown := [one.url for one in places if not one.place_id]:
+            message["search"] = [url for url in unknown if url]
+        self._places = json.dumps(message).encode()
         for tunnel in list(self._tunnels.values()):
             tunnel.tell(self._places)
 

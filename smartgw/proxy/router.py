@@ -64,6 +64,8 @@ _PEER_EARLY = 0.05
 
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
 """Reasons by which a sidecar reports a failure of its app."""
+_HOSTLESS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
+"""Reasons of a peer's gateway that need not apply to the other gateways of its cluster."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _KINDS: Final = {
     Place.LOCAL: None,
@@ -230,7 +232,7 @@ class Router:
                     return
             else:
                 assert attempt is not None
-                pool = None if self.peers is None else self.peers.link(attempt.cluster)
+                pool = self._peer_pool(exchange, attempt.cluster)
                 if pool is not None:
                     self._counters.forwards[exchange.forward] += 1
             if pool is not None:
@@ -248,6 +250,14 @@ class Router:
             if attempt is None:
                 self._handler.give_up(exchange, self.told(exchange, reason))
                 return
+
+    def _peer_pool(self, exchange: Exchange, cluster: str) -> ConnectionPool | None:
+        """Return the connections to those gateways of a peer that should get this request."""
+        pool = None if self.peers is None else self.peers.link(cluster)
+        asked = exchange.asked
+        if pool is None or asked is None:
+            return pool
+        return pool.for_app(asked.app_id, exchange.request)
 
     def go_on(self, exchange: Exchange) -> None:
         """Continue with the local hosts, now that the call is charged."""
@@ -546,6 +556,8 @@ class Router:
                 return True
             attempt = self._after(exchange, outcome, Reason.NO_UPSTREAM, spoke=True)
             reason = Reason.PEER_UNREACHABLE
+        elif told.failed in _HOSTLESS and told.sent == b"none" and self._try_sibling(exchange):
+            return False
         elif self._passes_on(exchange) and self._has_nobody(exchange, told.failed):
             self._pass_on(exchange)
             return False
@@ -566,6 +578,20 @@ class Router:
         late = reason is Reason.UPSTREAM_TIMEOUT and left <= _PEER_EARLY
         self._handler.give_up(exchange, reason if off or late else self.told(exchange, reason))
         return False
+
+    def _try_sibling(self, exchange: Exchange) -> bool:
+        """Send a request to another gateway of a peer whose gateway had no host for it (4.7).
+
+        This is safe for writes, because no host has received the request. Return whether it moved.
+        """
+        link = exchange.link
+        pool = None if link is None or self.peers is None else self.peers.link(link.cluster_id)
+        siblings = None if pool is None else pool.had_no_host(exchange)
+        if siblings is None or exchange.began or not exchange.whole:
+            return False
+        self._take_back(exchange)
+        self._give(exchange, siblings)
+        return True
 
     def _misplaced(self, exchange: Exchange) -> None:
         """Handle a refusal by a local host because another cluster owns the app (contract 4.8)."""

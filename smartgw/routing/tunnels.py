@@ -29,7 +29,10 @@ class TunnelEnd(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TunnelPlace:
-    """A process that needs tunnels of its own. `url` leads to its gateway alone, or is empty."""
+    """A process that needs tunnels of its own. `url` leads to its gateway alone, or is empty.
+
+    An empty `place_id` stands for unknown processes, which hosts have to search for (13.13).
+    """
 
     place_id: str
     url: str = ""

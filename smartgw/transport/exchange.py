@@ -464,6 +464,7 @@ class Exchange:
         whole: all of the received body is still buffered, in `pending` or `kept`.
         request_done: the whole request has arrived.
         link: the pool of the chosen host or peer, None before the choice.
+        peer_url: the peer's gateway that the request was last sent to, or empty.
         pending: body bytes that wait for an upstream connection, at most PENDING_LIMIT.
         tried: the local hosts that failed before anything was sent, or None.
         next_filter: index of the filter to resume at.
@@ -516,6 +517,7 @@ class Exchange:
         "next_filter",
         "over",
         "patience",
+        "peer_url",
         "pending",
         "pending_size",
         "preflight",
@@ -592,6 +594,7 @@ class Exchange:
         self.detail = ""
         self.reached: CapacityLimit | None = None
         self.looks = 0
+        self.peer_url = ""
         self.tunnelled = 0
         self.next_filter = 0
         self.reason: Reason | None = None

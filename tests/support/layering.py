@@ -74,6 +74,7 @@ DOES_IO = {
     "smartgw_hosts.sidecar.raw",
     *("smartgw_hosts.http.relay", "smartgw_hosts.http.http2_session", "smartgw_hosts.http.writer"),
     *("smartgw_hosts.http.http2_roles", "smartgw_hosts.tunnel.http2_app"),
+    "smartgw_hosts.tunnel.known_gateways",
     *("smartgw_hosts.tunnel.agent", "smartgw_hosts.tunnel.connection", "smartgw_hosts.tunnel.dial"),
 }
 # Within a package that does I/O, what is pure all the same.

@@ -26,6 +26,7 @@ from smartgw_hosts.tasks import end, wait_at_most
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening
 from smartgw_hosts.tunnel.places import MOST_UNMET, TunnelPlan
 from smartgw_hosts.tunnel.windows import Windows
@@ -65,6 +66,7 @@ class TunnelAgent:
         insecure: dial other machines without TLS too, for development.
         tunnels: number of tunnels to each gateway process.
         boot_file: file for the last boot number, so that it rises even if the clock steps back.
+        gateways_file: file for the learned gateway URLs, which a restart needs while NATS is down.
         guard: refuses writes for apps of other clusters (contract 4.8).
         http2: the app speaks HTTP/2, as gRPC needs it.
         deployments: the servers of deployments of models, see `DeploymentPool`.
@@ -92,6 +94,7 @@ class TunnelAgent:
         version: str = "",
         tunnels: int = 2,
         boot_file: Path | None = None,
+        gateways_file: Path | None = None,
         guard: WriteGuard | None = None,
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
@@ -115,7 +118,9 @@ class TunnelAgent:
         # What no gateway would accept is refused here, not later.
         self._message(self._gateways[0], Greeting("any", "any", ""))
         self._dialler = GatewayDialler(pin, tls, insecure=insecure)
-        self._plan = TunnelPlan(tunnels)
+        self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
+        self._plan = TunnelPlan(tunnels, self._known.urls)
+        self._common_turn = 0
         self._open: set[TunnelConnection] = set()
         self._named: set[TunnelConnection] = set()
         self._dials: set[asyncio.Task[None]] = set()
@@ -214,13 +219,20 @@ class TunnelAgent:
                 dial = asyncio.create_task(self._dial(target), name="smartgw-host-dial")
                 self._dials.add(dial)
                 dial.add_done_callback(self._dials.discard)
+            self._known.save(self._plan.known_urls())
             await wait_at_most(self._wake, self._plan.pause(time.monotonic()))
 
     async def _dial(self, target: str | None) -> None:
         """Dial the URL of a place, or the next of the given ones."""
         self._turn += 1
-        turn, number = divmod(self._turn, len(self._gateways))
-        url = self._gateways[number] if target is None else parse_address(target)
+        if target is None:
+            # Counted separately, so that dials of other URLs cannot make it skip a given one.
+            self._common_turn += 1
+            turn, number = divmod(self._common_turn, len(self._gateways))
+            url = self._gateways[number]
+        else:
+            turn = self._turn
+            url = parse_address(target)
         try:
             async with asyncio.timeout(DIAL_SECONDS):
                 useful = await self._open_tunnel(url, turn, common=target is None)
@@ -235,6 +247,7 @@ class TunnelAgent:
             self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
         else:
             self._plan.dialled(target, time.monotonic(), random.random(), useful=useful)
+            self._warn_of_failing_search()
         self._wake.set()
 
     async def _open_tunnel(self, url: Address, turn: int, *, common: bool) -> bool:
@@ -285,6 +298,15 @@ class TunnelAgent:
             token = token.read_text().strip()
         return encode_opening(message, greeting, self._identity, token)
 
+    def _warn_of_failing_search(self) -> None:
+        if self._plan.search_failing:
+            text = (
+                f"tunnels reach only {self._plan.reached} of {self._plan.expected} gateway "
+                "processes, and the search for the others continues. Check that every gateway is "
+                "running and connected to NATS"
+            )
+            self._warn(logging.WARNING, "search", text)
+
     def _tell_unmet(self) -> None:
         if self._plan.unmet - self._unmet:
             places = ", ".join(sorted(self._plan.unmet))
@@ -310,9 +332,13 @@ class TunnelAgent:
             if other.place == tunnel.place and other.version < tunnel.version:
                 other.leave()
 
-    def told(self, tunnel: TunnelConnection, places: Mapping[str, str | None]) -> None:
+    def told(
+        self, tunnel: TunnelConnection, places: Mapping[str, str | None], search: list[str] | None
+    ) -> None:
         self._named.add(tunnel)
-        self._plan.told(tunnel.place, places)
+        if search is not None and not self._plan.searching:
+            _log.info("a gateway is out of contact with the others; searching for gateways")
+        self._plan.told(tunnel.place, places, search)
         self._wake.set()
 
     def lost(self, tunnel: TunnelConnection) -> None:

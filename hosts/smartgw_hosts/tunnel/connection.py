@@ -28,7 +28,7 @@ from smartgw_hosts.sidecar.upstream import (
 )
 from smartgw_hosts.tunnel.fields import SWITCHED, accepts, field_pairs, request_head
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2Apps
-from smartgw_hosts.tunnel.places import PATH, PLACES_BYTES, read_places
+from smartgw_hosts.tunnel.places import PATH, PLACES_BYTES, read_places, read_search
 from smartgw_hosts.tunnel.windows import (
     FIRST_WINDOW,
     MAX_STREAMS,
@@ -61,8 +61,10 @@ class TunnelOwner(Protocol):
     guard: WriteGuard | None
     windows: Windows
 
-    def told(self, tunnel: "TunnelConnection", places: Mapping[str, str | None]) -> None:
-        """Handle the places that a gateway has named, with the URLs that some have."""
+    def told(
+        self, tunnel: "TunnelConnection", places: Mapping[str, str | None], search: list[str] | None
+    ) -> None:
+        """Handle the results of `read_places` and `read_search`."""
 
     def lost(self, tunnel: "TunnelConnection") -> None:
         """Forget a tunnel that has ended."""
@@ -145,9 +147,9 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
         stream = self._streams[number] = TunnelledRequest(self, self._h2, number, self._owner)
         stream.begin(fields, done)
 
-    def told(self, places: Mapping[str, str | None]) -> None:
+    def told(self, places: Mapping[str, str | None], search: list[str] | None) -> None:
         """Handle the request that names the places."""
-        self._owner.told(self, places)
+        self._owner.told(self, places, search)
 
 
 class TunnelledRequest:
@@ -276,12 +278,13 @@ class TunnelledRequest:
     def _take_places(self, body: bytes) -> None:
         try:
             places = read_places(body)
+            search = read_search(body)
         except ValueError as error:
             self._answer(400, error_body(400, "malformed", str(error)))
             return
         self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
         self._tunnel.flush_soon()
-        self._tunnel.told(places)
+        self._tunnel.told(places, search)
 
     def lost(self) -> None:
         """Handle the end of the stream. The app's request is aborted if it is not over."""

@@ -1,10 +1,13 @@
 """Decides which gateway processes a host dials, and when (contract 13.6, 13.7).
 
 A place is a gateway process that needs tunnels of its own. Gateways name all places on each tunnel.
+A gateway learns of the others through NATS. When its list may be incomplete, it says so, and the
+host searches for the other gateways itself (13.13).
+
 Times are monotonic seconds. `spread` is a random number from 0 to 1.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw_hosts.protocol.addresses import parse_address
@@ -17,7 +20,15 @@ PLACES_BYTES: Final = 1 << 20
 MOST_UNMET: Final = 20
 """Dials in a row that do not meet a place, after which it is reported."""
 
+MAX_KNOWN_URLS: Final = 256
+RETIRED_SECONDS: Final = 86_400.0
+"""How long a search includes the URL of a gateway that has left, because it may start again."""
+
 _LONGEST: Final = 30.0
+_SEARCH_PAUSE: Final = 10.0
+"""Longest pause between the dials of a search."""
+_URGENT_SEARCH_PAUSE: Final = 2.0
+"""The same while a gateway process is known to be missing."""
 _SOON: Final = 0.2
 """Longest pause after a dial that met a place with enough tunnels already."""
 
@@ -41,6 +52,20 @@ def read_places(data: bytes) -> dict[str, str | None]:
     return found
 
 
+def read_search(data: bytes) -> list[str] | None:
+    """Return the URLs at which more gateways may be, or None if the list of places is complete.
+
+    Raises:
+        ValueError: the field is malformed.
+    """
+    urls = parse_object(data).get("search")
+    if urls is None:
+        return None
+    if not isinstance(urls, list) or not all(isinstance(url, str) for url in urls):
+        raise ValueError("search: must be a list of URLs")
+    return [str(parse_address(url)) for url in urls[:MAX_KNOWN_URLS]]
+
+
 class _Target:
     """A URL to dial, or the common addresses."""
 
@@ -60,29 +85,59 @@ class TunnelPlan:
 
     Attributes:
         unmet: the places that `MOST_UNMET` dials in a row did not meet.
+        expected: the most places that were known at once since the lists were last complete.
     """
 
-    def __init__(self, wanted: int) -> None:
-        """`wanted`: number of tunnels to each place."""
+    def __init__(self, wanted: int, known_urls: Iterable[str] = ()) -> None:
+        """`wanted`: number of tunnels to each place. `known_urls`: from an earlier process."""
         self._wanted = wanted
         self._told: dict[str, Mapping[str, str | None]] = {}
         self._standing: dict[str, int] = {}
         self._targets: dict[str | None, _Target] = {None: _Target()}
         self._missed: dict[str, int] = {}
         self.unmet: frozenset[str] = frozenset()
+        self._incomplete: set[str] = set()
+        # For each gateway URL, when a complete list first omitted it.
+        self._retired_at: dict[str, float | None] = {}
+        self._remember(known_urls)
+        self._common_failed = False
+        self.expected = 0
 
     # ---- what happened ----
 
-    def told(self, teller: str, places: Mapping[str, str | None]) -> None:
-        """Record the places that the gateway at `teller` has named: it serves the tunnel."""
+    def told(
+        self,
+        teller: str,
+        places: Mapping[str, str | None],
+        search: Collection[str] | None = None,
+    ) -> None:
+        """Record the places that the gateway at `teller` has named: it serves the tunnel.
+
+        `search`: the result of `read_search`.
+        """
         known = {place for told in self._told.values() for place in told}
         self._told[teller] = places
+        self._common_failed = False
+        self._remember(url for url in (*places.values(), *(search or ())) if url is not None)
+        if search is None:
+            self._incomplete.discard(teller)
+        else:
+            self._incomplete.add(teller)
+        count = len({place for told in self._told.values() for place in told})
+        self.expected = max(self.expected, count) if self.searching else count
         for target in self._targets.values():
             target.failures = 0
         for place in places.keys() - known:
             # The dials in vain were for another process there.
             if (one := self._targets.get(places[place])) is not None:
                 one.idle, one.due = 0, float("-inf")
+
+    def _remember(self, urls: Iterable[str]) -> None:
+        for url in urls:
+            self._retired_at.pop(url, None)
+            self._retired_at[url] = None
+            if len(self._retired_at) > MAX_KNOWN_URLS:
+                del self._retired_at[next(iter(self._retired_at))]
 
     def opened(self, place: str) -> None:
         """Record a new tunnel."""
@@ -98,7 +153,7 @@ class TunnelPlan:
             self._standing[place] = left
         else:
             self._standing.pop(place, None)
-            self._told.pop(place, None)
+            self.forget(place)
         for target in self._targets.values():
             failures = 0 if served else target.failures
             target.due = max(target.due, now + spread * _pause(failures))
@@ -107,6 +162,7 @@ class TunnelPlan:
     def forget(self, place: str) -> None:
         """Ignore what a gateway has named to which no tunnel is left, not even an older one."""
         self._told.pop(place, None)
+        self._incomplete.discard(place)
 
     def renew(self) -> None:
         """Open all tunnels anew, because the host says something else of itself."""
@@ -133,16 +189,48 @@ class TunnelPlan:
             pause = _SOON * (one.idle % 2 == 0) if any(self._told.values()) else 1.0
             one.due = now + spread * pause
         else:
-            one.due = now + spread * _pause(one.idle - MOST_UNMET)
+            one.due = now + spread * self._backoff(one.idle - MOST_UNMET)
 
     def failed(self, target: str | None, now: float, spread: float, wait: float = 0.0) -> None:
         """Record a failed dial. `wait`: seconds that the gateway asks for."""
         one = self._targets[target]
         one.dialling = False
-        one.due = now + wait + spread * _pause(one.failures)
+        one.due = now + wait + spread * self._backoff(one.failures)
         one.failures += 1
+        if target is None:
+            self._common_failed = True
+
+    def _backoff(self, attempts: int) -> float:
+        """Return the longest pause after so many dials without a new tunnel.
+
+        It is shorter during a search, because no gateway will announce that another has started.
+        """
+        if not self.searching:
+            return _pause(attempts)
+        missing = self.reached < self.expected
+        return min(_pause(attempts), _URGENT_SEARCH_PAUSE if missing else _SEARCH_PAUSE)
 
     # ---- what to do ----
+
+    @property
+    def searching(self) -> bool:
+        """Whether there may be gateways that no connected gateway knows of."""
+        return bool(self._incomplete)
+
+    @property
+    def reached(self) -> int:
+        """The number of places that have a tunnel."""
+        return len(self._standing)
+
+    @property
+    def search_failing(self) -> bool:
+        """Whether a search has not found a lost place in `MOST_UNMET` dials."""
+        dials = self._targets[None].idle
+        return self.searching and self.reached < self.expected and dials >= MOST_UNMET
+
+    def known_urls(self) -> list[str]:
+        """Return the URLs of the gateways that belong to the cluster, as far as known."""
+        return [url for url, retired_at in self._retired_at.items() if retired_at is None]
 
     def missing(self) -> dict[str, str | None]:
         """Return the known places that need more tunnels."""
@@ -151,6 +239,7 @@ class TunnelPlan:
 
     def start(self, now: float) -> list[str | None]:
         """Return the targets to dial now. Each needs `dialled` or `failed` afterwards."""
+        self._retire_urls(now)
         found: list[str | None] = []
         for target in self._needed():
             one = self._targets.setdefault(target, _Target())
@@ -164,6 +253,17 @@ class TunnelPlan:
         due = [one.due for target in self._needed() if not (one := self._target(target)).dialling]
         return max(0.0, min(due) - now) if due else None
 
+    def _retire_urls(self, now: float) -> None:
+        """Retire the URLs that complete lists omit, and forget those that retired long ago."""
+        complete = any(self._told.values()) and not self.searching
+        named = {url for places in self._told.values() for url in places.values()}
+        for url, retired_at in list(self._retired_at.items()):
+            if retired_at is None:
+                if complete and url not in named:
+                    self._retired_at[url] = now
+            elif now >= retired_at + RETIRED_SECONDS:
+                del self._retired_at[url]
+
     def _target(self, target: str | None) -> _Target:
         return self._targets.setdefault(target, _Target())
 
@@ -173,6 +273,11 @@ class TunnelPlan:
         if not any(self._told.values()):
             # Also while the only gateway drains: another may take its place at the same address.
             needed.add(None)
+        if self.searching or (self._common_failed and not any(self._told.values())):
+            # A connected gateway names all of its own processes, so its URL needs no search.
+            connected = {places.get(teller) for teller, places in self._told.items()}
+            needed.add(None)
+            needed.update(self._retired_at.keys() - connected)
         for target in [one for one in self._targets if one is not None and one not in needed]:
             if not self._targets[target].dialling:
                 del self._targets[target]

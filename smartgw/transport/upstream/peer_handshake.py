@@ -39,6 +39,7 @@ class PeerOpening(Marking):
         "_offset_ms",
         "_ring",
         "_sealer",
+        "_url",
         "kept",
         "link",
     )
@@ -52,6 +53,7 @@ class PeerOpening(Marking):
     ) -> None:
         self._cluster = cluster
         self._gateway = gateway
+        self._url = gateway.url
         self._ring = ring
         self._loop = loop
         self._nonce = b""
@@ -108,6 +110,7 @@ class PeerOpening(Marking):
         now = self._loop.time()
         left = int((exchange.until - now) * 1000)
         self._counter += 1
+        exchange.peer_url = self._url
         sealed = sealer.seal(
             kind,
             exchange.downstream.client_address.caller_scheme(request),

@@ -14,18 +14,27 @@ from typing import cast
 from smartgw.errors import Reason
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import Keyring
-from smartgw.transport.exchange import Exchange, UpstreamStream
+from smartgw.transport.exchange import PENDING_LIMIT, Exchange, UpstreamStream
 from smartgw.transport.upstream.dialler import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_handshake import PeerOpening
 from smartgw.transport.upstream.pool import ANSWER_FOR, ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
+from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewhere
 
 # A gateway that could not be reached is tried again in the background, so that no request waits
 # for one that is still away.
 _PROBE_SECONDS = 5.0
+
+_AVOID_SECONDS = 2.0
+"""How long a gateway that had no host for an app gets none of that app's requests."""
+_AVOID_LARGE_SECONDS = 60.0
+"""The same for requests whose body may be too large to be sent to a second gateway."""
+_MAX_AVOIDED_APPS = 4096
+_MAX_SUBSETS = 16
+"""Pools for subsets of one peer's gateways."""
 
 FIRST_DIALS, _MOST_DIALS = 32, 256
 """The first and the largest size of a `DialWindow`."""
@@ -87,12 +96,31 @@ class GatewayEndpoint(PoolEndpoint):
 
 
 class PeerPool(ExchangePool):
-    """The connections to the gateways of one peer cluster."""
+    """The connections to the gateways of one peer cluster.
 
-    __slots__ = ("_cluster", "_gates", "_links", "_retired", "_ring")
+    All gateways of a pool serve one queue. So requests that must avoid some gateways use a subset:
+    another pool, which leaves out the `excluded` URLs.
+    """
 
-    def __init__(self, links: "PeerLinks", cluster: Cluster, ring: Keyring) -> None:
+    __slots__ = (
+        "_cluster",
+        "_gates",
+        "_hostless",
+        "_links",
+        "_retired",
+        "_ring",
+        "_subsets",
+        "excluded",
+    )
+
+    def __init__(
+        self, links: "PeerLinks", cluster: Cluster, ring: Keyring, excluded: frozenset[str]
+    ) -> None:
         super().__init__(links.pools, cluster_id=cluster.id)
+        self.excluded = excluded
+        self._subsets: dict[frozenset[str], PeerPool] = {}
+        # By app and gateway URL: when the gateway last reported that it has no host for the app.
+        self._hostless: dict[str, dict[str, float]] = {}
         self._links = links
         self._retired: list[GatewayEndpoint] = []
         self._gates: list[GatewayEndpoint] = []
@@ -101,6 +129,59 @@ class PeerPool(ExchangePool):
     def _set_gates(self, gates: list[GatewayEndpoint]) -> None:
         self._gates = gates
         self.endpoints = list(gates)
+
+    # ---- gateways without hosts for an app (4.7) ----
+
+    def for_app(self, app_id: str, request: RequestHead) -> "PeerPool":
+        """Return the pool for a request, which avoids gateways that have no host for its app."""
+        if not self._hostless:
+            return self
+        reported = self._hostless.get(app_id)
+        if reported is None:
+            return self
+        now = self.pools.loop.time()
+        lately = _since(reported, now - _AVOID_LARGE_SECONDS)
+        if not lately:
+            del self._hostless[app_id]
+            return self
+        subset = None if 0 <= request.length <= PENDING_LIMIT else self._subset(lately)
+        return subset or self._subset(_since(reported, now - _AVOID_SECONDS)) or self
+
+    def had_no_host(self, exchange: Exchange) -> "PeerPool | None":
+        """Record that the gateway that answered has no host for the app of an exchange.
+
+        Returns:
+            The pool of the gateways that may have one, or None if there are none. Each such pool
+            excludes more gateways than the last, so a request visits a gateway at most once.
+        """
+        used = exchange.link
+        asked = exchange.asked
+        if len(self._gates) < 2 or asked is None or not isinstance(used, PeerPool):
+            return None
+        now = self.pools.loop.time()
+        before = self._hostless.pop(asked.app_id, {})
+        reported = {url: at for url, at in before.items() if at > now - _AVOID_LARGE_SECONDS}
+        reported[exchange.peer_url] = now
+        if len(self._hostless) >= _MAX_AVOIDED_APPS:
+            del self._hostless[next(iter(self._hostless))]
+        self._hostless[asked.app_id] = reported
+        return self._subset(used.excluded | _since(reported, now - _AVOID_SECONDS))
+
+    def _subset(self, excluded: frozenset[str]) -> "PeerPool | None":
+        """Return the pool without these gateways, or None if no working gateway would be left."""
+        if not excluded or all(one.failing or one.gateway.url in excluded for one in self._gates):
+            return None
+        subset = self._subsets.get(excluded)
+        if subset is not None:
+            return None if subset.doubts_all() else subset
+        if len(self._subsets) >= _MAX_SUBSETS:
+            unused = [key for key, pool in self._subsets.items() if not pool.outstanding]
+            if not unused:
+                return None
+            self._subsets.pop(unused[0]).retire()
+        subset = PeerPool(self._links, self._cluster, self._ring, excluded)
+        self._subsets[excluded] = subset
+        return subset
 
     # ---- which gateway, and which connection ----
 
@@ -282,7 +363,14 @@ class PeerPool(ExchangePool):
         """
         self._cluster, self._ring = cluster, ring
         before = {gate.gateway: gate for gate in self._gates}
-        self._set_gates([before.get(one) or GatewayEndpoint(self, one) for one in cluster.gateways])
+        listed = [one for one in cluster.gateways if one.url not in self.excluded]
+        self._set_gates([before.get(one) or GatewayEndpoint(self, one) for one in listed])
+        for excluded, subset in list(self._subsets.items()):
+            if all(one.url in excluded for one in listed):
+                del self._subsets[excluded]
+                subset.retire()
+            else:
+                subset.follow(cluster, ring)
         for gate in before.values():
             if gate not in self._gates:
                 self._retire(gate)
@@ -300,6 +388,8 @@ class PeerPool(ExchangePool):
         for gate in before:
             self._retire(gate)
         self.turn_away(Reason.NO_UPSTREAM)
+        for subset in list(self._subsets.values()):
+            subset.retire()
 
     def _retire(self, gate: GatewayEndpoint) -> None:
         gate.retired = True
@@ -331,6 +421,13 @@ class PeerPool(ExchangePool):
         for gate in (*self._gates, *self._retired):
             for connection in list(gate.connections):
                 connection.cut()
+        for subset in list(self._subsets.values()):
+            subset.cut()
+
+
+def _since(reported: dict[str, float], start: float) -> frozenset[str]:
+    """Return the URLs whose time is after `start`."""
+    return frozenset(url for url, at in reported.items() if at > start)
 
 
 class PeerLinks:
@@ -359,7 +456,7 @@ class PeerLinks:
         if link is None:
             cluster, ring = self._peers.get(cluster_id), self._ring
             if cluster is not None and ring is not None and ring.offers(cluster_id):
-                link = self._links[cluster_id] = PeerPool(self, cluster, ring)
+                link = self._links[cluster_id] = PeerPool(self, cluster, ring, frozenset())
         return link
 
     def follow(self, view: ClusterView, ring: Keyring) -> None:

@@ -1,8 +1,11 @@
 """places.py: which gateway processes a host dials, and when."""
 
+from pathlib import Path
+
 import pytest
 
-from smartgw_hosts.tunnel.places import MOST_UNMET, TunnelPlan, read_places
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from smartgw_hosts.tunnel.places import MOST_UNMET, RETIRED_SECONDS, TunnelPlan, read_places
 
 URL = "https://gw-2.example:8443"
 
@@ -121,3 +124,63 @@ def test_the_only_gateway_is_replaced() -> None:
     plan.dialled(None, 1.0, 1.0, useful=True)
     plan.told("b", {"b": None})
     assert plan.pause(1.0) is None
+
+
+def connected(places: dict[str, str | None], search: list[str] | None) -> TunnelPlan:
+    """Return a plan with a tunnel to each place, all of which place "a" has named."""
+    plan = TunnelPlan(1)
+    for place in places:
+        plan.opened(place)
+    plan.told("a", places, search)
+    return plan
+
+
+def longest_pause(plan: TunnelPlan) -> float:
+    """Let many dials of the common address meet a known place. Return the last pause."""
+    now = wait = 100.0
+    for _ in range(MOST_UNMET + 10):
+        now += wait
+        assert plan.start(now) == [None]
+        plan.dialled(None, now, 1.0, useful=False)
+        wait = plan.pause(now) or 0.0
+    return wait
+
+
+def test_a_search_continues_until_the_list_is_complete() -> None:
+    """13.13: slowly, unless a place is known to be missing."""
+    plan = connected({"a": None, "b": None}, search=[])
+    assert longest_pause(plan) == 10
+    assert not plan.search_failing
+    plan.told("a", {"a": None}, [])
+    assert plan.pause(1e6) == 0
+    plan.ended("b", 0.0, 0.0, served=True)
+    assert plan.search_failing
+    assert plan.start(1e6) == [None]
+    plan.dialled(None, 1e6, 1.0, useful=False)
+    assert plan.pause(1e6) == 2
+    plan.told("a", {"a": None})
+    assert plan.pause(1e6) is None
+    assert not plan.search_failing
+
+
+def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
+    """13.13: it may start again while NATS is down."""
+    own = "https://gw-1.example:8443"
+    plan = connected({"a": own}, search=[URL])
+    plan.told("a", {"a": own})
+    assert plan.start(0.0) == []
+    assert plan.known_urls() == [own]
+    plan.told("a", {"a": own}, [])
+    assert set(plan.start(RETIRED_SECONDS - 1)) == {None, URL}
+    plan.failed(URL, 0.0, 0.0)
+    assert plan.start(RETIRED_SECONDS) == []
+
+
+def test_stored_urls_belong_to_one_configuration(tmp_path: Path) -> None:
+    """13.13: a host that joins another installation does not dial the old one."""
+    path = tmp_path / "gateways"
+    KnownGateways(path, ["https://one.example"]).save([URL])
+    assert KnownGateways(path, ["https://one.example"]).urls == [URL]
+    assert KnownGateways(path, ["https://other.example"]).urls == []
+    path.write_text("[")
+    assert KnownGateways(path, ["https://one.example"]).urls == []

@@ -57,6 +57,7 @@ class Gateway:
         self.own_places = [TunnelPlace(PLACE)]
         self.siblings: list[GatewayReport] = []
         self.hears_all = True
+        self.unknown_places: list[TunnelPlace] = []
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
         self.tunnels = HostTunnels(self, self.state)

@@ -1,0 +1,92 @@
+"""Tunnel hosts find every gateway while NATS is down (contract 13.13)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.upstreams import Upstream, serve
+
+SEARCH_SECONDS = 90.0
+
+
+def url_of(gateway: Gateway) -> str:
+    return f"http://127.0.0.1:{gateway.port}"
+
+
+def wait_for_service(gateway: Gateway, hostname: str) -> None:
+    def serves() -> bool:
+        try:
+            return gateway.ask(hostname, "/", "POST").status == 200
+        except OSError:
+            return False
+
+    wait_until(serves, SEARCH_SECONDS, what="a tunnel to the gateway")
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster of two gateways that each have their own tunnel URL."""
+    cluster = Cluster(nats=Nats(jetstream=True).start())
+    try:
+        folders = [tmp_path / "first", tmp_path / "second"]
+        gateways = [
+            Gateway(cluster, {"state": {"bucket": BUCKET, "dir": str(folder)}})
+            for folder in folders
+        ]
+        for gateway in gateways:
+            text = gateway.config.read_text()
+            gateway.config.write_text(f'{text}\n[tunnels]\nurl = "{url_of(gateway)}"\n')
+        cluster.start(*gateways)
+        for folder in folders:
+            wait_until((folder / "desired").exists, what="the shared state on disk")
+        yield cluster
+    finally:
+        cluster.stop()
+        cluster.nats.stop()
+
+
+def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
+    first, second = pair.gateways
+    with (
+        closing(Upstream(serve)) as app,
+        DiallingHost(pair, pair.new_app(), pair.new_host_id(), app.port, url_of(first)) as host,
+    ):
+        stored = host.folder / "host.seed.gateways"
+        wait_until(lambda: stored.exists() and url_of(second) in stored.read_text())
+        pair.nats.kill()
+
+        # After these restarts, only the host's file knows that the second gateway exists.
+        for process in (host, first, second):
+            process.kill()
+        first.spawn()
+        host.spawn()
+        wait_for_service(first, host.hostname)
+        wait_until(lambda: f"no tunnel to {url_of(second)}" in host.log(), what="the warning")
+        second.spawn()
+        wait_for_service(second, host.hostname)
+
+        # A host without that file, whose first dials all meet the same gateway.
+        urls = [url_of(second), *[url_of(first)] * 5]
+        new = TunnelledHost(pair, pair.new_app(), pair.new_host_id(), serve, urls)
+        try:
+            wait_for_service(first, new.hostname)
+            wait_for_service(second, new.hostname)
+        finally:
+            new.end()
+
+        # The only gateway that the host was configured with is gone.
+        first.kill()
+        host.kill()
+        before = second.known(host.host_id)["boot"]
+        host.spawn()
+        wait_until(lambda: second.known(host.host_id)["boot"] != before, SEARCH_SECONDS)
+        wait_for_service(second, host.hostname)
+        assert "Traceback" not in host.log() + first.log() + second.log()
