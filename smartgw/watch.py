@@ -640,6 +640,9 @@ class ProblemWatch:
 
     def _keys_of(self, cluster: str) -> Sequence[PublicKey]:
         if cluster == self._cluster:
-            return () if self._identity is None else (self._identity.public_key,)
+            if self._identity is None:
+                return ()
+            # During a key rotation, some gateways of this cluster sign with the other key.
+            return (self._identity.public_key, *self._gateway.view.own_keys)
         keys: Mapping[str, Sequence[PublicKey]] = self._gateway.view.keys
         return keys.get(cluster, ())

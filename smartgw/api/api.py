@@ -23,6 +23,7 @@ from smartgw.api.changes.gateways import GatewaysApi
 from smartgw.api.changes.probes import ProbesApi
 from smartgw.api.changes.rollouts import RolloutsApi
 from smartgw.api.changes.waits import Waits
+from smartgw.api.cluster_keys import ClusterKeysApi
 from smartgw.api.control import Control
 from smartgw.api.domains import Domains
 from smartgw.api.explain import Explain
@@ -121,6 +122,7 @@ class Api:
         zones = ZonesApi(lambda: gateway.dns, audit, lambda: gateway.settings.base_domains)
         self._control: tuple[Bound, ...] = (
             *control.bounds,
+            *ClusterKeysApi(gateway).bounds,
             *KeysApi(lambda: gateway.durable, audit).bounds,
             *rules.bounds,
             *TenantsApi(lambda: gateway.durable, audit, self._admission).bounds,

@@ -195,7 +195,7 @@ class Control:
         durable: returns the store, or None without one.
         base_domains: returns the domains below which apps have their labels.
         before_deletion: called with the id of an app before it is deleted. It may refuse.
-        dialled: returns the URL at which hosts dial a cluster, if known, and the key to pin there.
+        dialled: returns the URL at which hosts dial a cluster, if known, and the keys to pin there.
     """
 
     def __init__(
@@ -204,7 +204,7 @@ class Control:
         audit: Audit,
         base_domains: Callable[[], tuple[str, ...]],
         before_deletion: Callable[[str], Awaitable[None]],
-        dialled: Callable[[str], tuple[str | None, str | None]],
+        dialled: Callable[[str], tuple[str | None, tuple[str, ...]]],
     ) -> None:
         self._base_domains = base_domains
         self._before_deletion = before_deletion
@@ -351,7 +351,7 @@ class Control:
     def _token_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
         token = stored.record
         assert isinstance(token, EnrolmentToken)
-        url, pin = self._dialled(token.cluster)
+        url, pins = self._dialled(token.cluster)
         return {
             "token_id": token.token_id,
             "cluster": token.cluster,
@@ -362,7 +362,8 @@ class Control:
             "ephemeral": token.ephemeral,
             "hosts": [host_id for host_id, _ in token.hosts],
             "url": url,
-            "pin": pin,
+            "pin": pins[0] if pins else None,
+            "other_pins": list(pins[1:]),
             "etag": etag_of(stored),
             "updated_at": updated_at(stored),
         }

@@ -624,6 +624,7 @@ class TokenResource(StoredObject):
         description="Where hosts reach the token's cluster; null if this gateway does not know.",
     )
     pin: str | None = Field(description="The key that it proves; null: its certificate counts.")
+    other_pins: list[str] = Field(description="The cluster's other keys during a key rotation.")
 
 
 class Tokens(StoredPage):

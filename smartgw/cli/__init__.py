@@ -27,6 +27,7 @@ COMMANDS = {
     "proxy": "gateway,embedded",
     "drain": "",
     "owner": "",
+    "cluster-keys": "",
     "apps": "",
     "keys": "",
     "tenants": "",
@@ -158,7 +159,7 @@ def _add(parsers: Any, name: str, action: Action) -> Parser:
 
 
 def _load(name: str) -> Command:
-    return cast(Command, importlib.import_module(f"smartgw.cli.{name}"))
+    return cast(Command, importlib.import_module(f"smartgw.cli.{name.replace('-', '_')}"))
 
 
 def is_installed(name: str) -> bool:

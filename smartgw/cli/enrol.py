@@ -187,6 +187,7 @@ def _token(args: argparse.Namespace) -> int:
         apps=tuple(args.apps),
         prefix=args.prefix or "",
         cluster=cluster,
+        other_pins=tuple(map(PublicKey.parse, said.get("other_pins", ()))),
     )
     lines = [
         # A line that is too long is wrapped at blanks, and there a shell would end the command.

@@ -90,7 +90,7 @@ the key remembers the last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_MANY = ("app", "bus", "gateway", "tunnel", "deployment", "field-file", "upstream-key")
+_MANY = ("app", "bus", "gateway", "tunnel", "pin", "deployment", "field-file", "upstream-key")
 _NEEDED = ("app", "to", "cluster", "id", "key")
 _BUS = "nats://127.0.0.1:4222"
 _LISTEN = "0.0.0.0:9000"
@@ -509,8 +509,8 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "KEY",
         checked(PublicKey.parse),
         None,
-        "the cluster's public key, which gateways at --tunnel must prove (default: they need a "
-        "valid certificate)",
+        "the cluster's public key, which gateways at --tunnel must prove; the host follows key "
+        "rotations by itself (default: they need a valid certificate)",
     ),
     (
         "join",

@@ -21,6 +21,7 @@ from smartgw.cli.process import cancel_on_signal
 from smartgw.installation.extras import install_command
 from smartgw_hosts import keyfile
 from smartgw_hosts.tunnel.opening import OpeningFault
+from smartgw_hosts.tunnel.pins import state_directory
 from smartgw_hosts.tunnel.tokens import JoinString
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -48,7 +49,7 @@ def complete(args: argparse.Namespace) -> None:
 
 def _join(args: argparse.Namespace, joining: JoinString) -> None:
     args.tunnel = args.tunnel or [joining.url]
-    args.pin = args.pin or joining.pin
+    args.pin = args.pin or joining.pins
     args.app = args.app or [app for app in joining.apps if "*" not in app]
     args.token = joining.token
     if joining.cluster and args.cluster not in (None, joining.cluster):
@@ -82,13 +83,18 @@ def _default_key(joining: JoinString, upstream: str) -> Path:
     The file is named after what the host serves, so that a new join string finds the same host.
     A link named after the token finds the file again when the app moves to another port.
     """
-    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-    link = state / "smartgw" / f"{joining.token.partition('.')[0]}.seed"
+    link = state_directory() / f"{joining.token.partition('.')[0]}.seed"
     served = json.dumps([joining.cluster, sorted(joining.apps), joining.prefix, upstream])
     keyfile.make_folder(link)
     with suppress(FileExistsError):
         link.symlink_to(f"host-{hashlib.sha256(served.encode()).hexdigest()[:16]}.seed")
     return link.resolve()
+
+
+def _pin_file(key: Path) -> Path | None:
+    """Return the file for learned cluster keys, or None for the default in the state directory."""
+    beside_key = key.with_name(f"{key.name}.pins")
+    return beside_key if beside_key.exists() or os.access(key.parent, os.W_OK) else None
 
 
 def _print_url(args: argparse.Namespace, url: str) -> None:
@@ -131,6 +137,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         host_id=args.id,
         identity=keyfile.load(args.key),
         pin=args.pin,
+        pin_file=_pin_file(args.key),
         tls=tls,
         token=args.token_file or args.token,
         cluster=args.cluster,

@@ -116,7 +116,7 @@ class Probes:
             generation = report.generation
         nonces = [one for one in (nonce, *self._told.nonces) if end_of(one) > now][:MAX_GATEWAYS]
         keys = [key for some in self._gateway.view.keys.values() for key in some]
-        keys += [key for key in self._keys if key not in keys]
+        keys += dict.fromkeys((*self._keys, *self._gateway.view.own_keys))
         told = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
         if told != self._told:
             self._told = told

@@ -98,6 +98,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{effect}",
         "Make {source} readable again; smartgw status --gateways shows the mode.",
     ),
+    ProblemId.CLUSTER_KEY_PENDING: _Text(
+        WARNING,
+        "A key rotation is in progress, and these hosts have not confirmed both keys: {hosts}.",
+        "A tunnel host without the new key cannot connect to gateways that use that key.",
+        "Run smartgw cluster-keys, and start the offline hosts before you switch keys.",
+    ),
     ProblemId.DIRECTORY_MISMATCH: _Text(
         WARNING,
         "The directory of clusters does not match this cluster: {why}.",

@@ -24,6 +24,7 @@ class ProblemId(StrEnum):
     CLOCK_SKEW = "clock_skew"
     CHANGE_REFUSED = "change_refused"
     CLUSTER_UNREACHABLE = "cluster_unreachable"
+    CLUSTER_KEY_PENDING = "cluster_key_pending"
     CONFIG_REJECTED = "config_rejected"
     DIRECTORY_DOWN = "directory_down"
     DIRECTORY_MISMATCH = "directory_mismatch"

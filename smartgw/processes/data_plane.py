@@ -463,6 +463,7 @@ class LocalDataPlane:
                 *(self._settings, self._proxy, self.pools, self._bounds),
                 *(self._place_id, self._places, control, self._listening.step_aside),
             )
+            self._tunnels.follow_keys(self._router.view.own_keys)
         return self._tunnels
 
     def tell_places(self, places: Sequence[TunnelPlace]) -> None:
@@ -487,6 +488,8 @@ class LocalDataPlane:
         """Set the clusters for new requests (4.6)."""
         self._router.view = view
         self._whereabouts.follow(view)
+        if self._tunnels is not None:
+            self._tunnels.follow_keys(view.own_keys)
         if self._identity is not None:
             self._ring = Keyring(self._cluster, (self._identity,), view.keys, self._ring)
             self._listening.follow(self._ring)

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
-from typing import Final, Protocol, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from smartgw.admission.callers import caller_of
 from smartgw.admission.sharing import may_have_more
@@ -23,6 +23,7 @@ from smartgw.problems.events import named
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.problems.report import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.processes.joining import JoinRequest, JoinWriter, app_url
+from smartgw.processes.key_rotation import HostPins, PinState, pin_state
 from smartgw.processes.verifier import HostVerifier
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.tunnels import (
@@ -68,6 +69,8 @@ _MAX_OF_HOST: Final = 64
 """Tunnels of one host to one process. It needs two, and some more while old ones finish."""
 _MAX_OPENED: Final = 120
 """Tunnels that one host may open to one process in 60 s. Each one updates every routing table."""
+_MAX_REMEMBERED: Final = 50_000
+"""Hosts whose stored cluster keys are remembered after they disconnect."""
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
 
@@ -114,6 +117,14 @@ class TunnelGateway(Protocol):
         """Apply changed and removed hosts."""
 
 
+class _ReportedPins(NamedTuple):
+    """The cluster keys in a host's last handshake. `enrolled`: it was on the enrollment list."""
+
+    host_key: PublicKey
+    pins: tuple[PublicKey, ...] | None
+    enrolled: bool
+
+
 class _TunnelShares:
     """Counts the tunnels of one process by holder. See `HostTunnels._holder`."""
 
@@ -153,6 +164,9 @@ class HostTunnels:
         self._tokens: Mapping[str, EnrolmentToken] = {}
         self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrolments)
         self._idle: dict[str, float] = {}
+        identity = identity_of(settings)
+        self.own_key = None if identity is None else identity.public_key
+        self._pins: dict[str, _ReportedPins] = {}
         self._places: tuple[TunnelPlace, ...] = ()
         self._run: asyncio.Task[None] | None = None
         self._began = self._complete_at = math.inf
@@ -203,6 +217,73 @@ class HostTunnels:
         elif now >= self._complete_at + START_SECONDS:
             facts = {"there": counts[place], "all": wanted, "place": place}
             yield PartFault(ProblemId.TUNNELS_MISSING, facts)
+        if len(self.cluster_keys) > 1 and now >= self._began + START_SECONDS:
+            at_risk = (PinState.MISSING_KEY, PinState.UNKNOWN)
+            hosts = [host.host_id for host in self.host_pins() if host.state in at_risk]
+            if hosts:
+                yield PartFault(ProblemId.CLUSTER_KEY_PENDING, {"hosts": named(hosts)})
+
+    # ---- key rotation (13.4) ----
+
+    @property
+    def listed_keys(self) -> tuple[PublicKey, ...]:
+        """The cluster's keys in the directory."""
+        return self._gateway.view.own_keys
+
+    @property
+    def cluster_keys(self) -> tuple[PublicKey, ...]:
+        """The keys that a host should pin, beginning with the key that this gateway uses."""
+        if self.own_key is None:
+            return ()
+        return tuple(dict.fromkeys((self.own_key, *self.listed_keys)))
+
+    def host_pins(self) -> list[HostPins]:
+        """Return the stored cluster keys of every host that may use tunnels, sorted by id.
+
+        An enrollment does not say how its host connects, so this includes all enrolled hosts that
+        are not known from NATS.
+        """
+        cluster = self._gateway.settings.cluster
+        keys = self.cluster_keys
+        wall = time.time()
+        found = {host_id: one.pins for host_id, one in self._pins.items() if not one.enrolled}
+        for host_id, enrolment in self._pool.enrolments.items():
+            expired = enrolment.expires is not None and enrolment.expires <= wall
+            if enrolment.cluster == cluster and not expired:
+                reported = self._pins.get(host_id)
+                if reported is not None and reported.host_key == enrolment.key:
+                    found[host_id] = reported.pins
+                elif self._pool.record(host_id) is None:
+                    found[host_id] = None
+        return [
+            HostPins(
+                host_id=host_id,
+                connected=host_id in self.hosts.boots,
+                state=pin_state(found[host_id], keys),
+                pins=found[host_id],
+            )
+            for host_id in sorted(found)
+        ]
+
+    def open_tokens(self) -> list[str]:
+        """Return the ids of the tokens whose join strings may still be used by new hosts."""
+        wall = time.time()
+        return sorted(
+            token.token_id
+            for token in self._tokens.values()
+            # An ephemeral token that is used up gets its uses back.
+            if token.expires > wall and (token.ephemeral or not token.is_over(wall))
+        )
+
+    def _remember_pins(self, host_id: str, host_key: PublicKey) -> None:
+        self._pins.pop(host_id, None)
+        if len(self._pins) >= _MAX_REMEMBERED:
+            del self._pins[next(iter(self._pins))]
+        self._pins[host_id] = _ReportedPins(
+            host_key=host_key,
+            pins=self.hosts.pins(host_id),
+            enrolled=host_id in self._pool.enrolments,
+        )
 
     # ---- the next generation of this gateway ----
 
@@ -298,6 +379,7 @@ class HostTunnels:
             self._note(logging.WARNING, "share", text)
             return RefusedTunnel(OpeningFault.OVERLOADED, detail)
         self.hosts.opened((asked.place_id, asked.number), opening, grant, time.monotonic())
+        self._remember_pins(claims.host_id, described.key)
         self._look()
         return AdmittedTunnel(
             *(claims.host_id, described.key, claims.boot, described.weight),
@@ -341,38 +423,35 @@ class HostTunnels:
         by_token = (enrolment for token in self._tokens.values() for enrolment in token.enrolments)
         return [*by_token, *desired.all_of(Enrolment)]
 
-    def address_of(self, cluster_id: str) -> tuple[str | None, str | None]:
-        """Return the URL at which hosts reach a cluster, and the key to pin there.
+    def address_of(self, cluster_id: str) -> tuple[str | None, tuple[str, ...]]:
+        """Return the URL at which hosts reach a cluster, and the keys to pin there.
 
-        The URL is None if this gateway does not know it. The key is None if no pin is needed.
+        The URL is None if this gateway does not know it. There are no keys if no pin is needed.
         """
         if cluster_id == self._gateway.settings.cluster:
             return self._own_address()
         peer = self._gateway.view.peers.get(cluster_id)
         if peer is None or not peer.gateways:
-            return None, None
+            return None, ()
         first = peer.gateways[0]
         if peer.plain:
             # Gateways accept tunnels without TLS only from their own machine.
             local = ip_address(first.host).is_loopback if first.by_address else False
-            return (first.url if local or first.host == "localhost" else None), None
-        if len(peer.keys) != 1:
-            return None, None  # during a rotation, only that cluster knows which key it uses
-        return first.url, peer.keys[0].text
+            return (first.url if local or first.host == "localhost" else None), ()
+        return first.url, tuple(key.text for key in peer.keys)
 
-    def _own_address(self) -> tuple[str, str | None]:
+    def _own_address(self) -> tuple[str, tuple[str, ...]]:
         settings = self._gateway.settings
         listen, own = settings.listen, settings.tunnels
         if listen.links is not None:
-            identity = identity_of(settings)
             bound, port = split_host_port(listen.links)
             listed = sorted(self._gateway.view.gateway_names)
             names = (*own.names, *listed, *settings.hostnames, bound)
             url = f"https://{authority_of(names[0], port)}"
-            return url, None if identity is None else identity.public_key.text
+            return url, tuple(key.text for key in self.cluster_keys)
         if listen.https and settings.hostnames:
-            return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", None
-        return f"http://{authority_of(*split_host_port(listen.http[0]))}", None
+            return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", ()
+        return f"http://{authority_of(*split_host_port(listen.http[0]))}", ()
 
     async def _replace(self, token: EnrolmentToken, changed: EnrolmentToken) -> None:
         """Store a changed token. Raises Conflict, StateUnavailable."""

@@ -29,7 +29,7 @@ from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.tunnel_client import PING_SECONDS, TunnelClient
 from smartgw.transport.upstream.tunnel_pool import TunnelPool
 from smartgw_hosts.http.heads import HTTP_2, Bounds
-from smartgw_hosts.protocol.identity import encode64
+from smartgw_hosts.protocol.identity import PublicKey, encode64
 from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.judge import NONCE_SECONDS, OpeningNonce
 from smartgw_hosts.tunnel.opening import (
@@ -143,6 +143,8 @@ class Tunnels:
         self._count = 0
         self._measuring: asyncio.TimerHandle | None = None
         self._places = b""
+        self._known_places = places
+        self._keys: Sequence[PublicKey] = ()
         self.configure(settings)
         self.follow(places)
 
@@ -151,7 +153,8 @@ class Tunnels:
         self._most = settings.tunnels.streams
 
     def follow(self, places: Sequence[TunnelPlace]) -> None:
-        """Tell all hosts which places there are."""
+        """Tell all hosts which places there are, and the cluster's keys."""
+        self._known_places = places
         listed = [
             {"id": one.place_id, "url": one.url} if one.url else {"id": one.place_id}
             for one in places
@@ -160,9 +163,17 @@ class Tunnels:
         message: dict[str, object] = {"place": self._place_id, "places": listed}
         if unknown := [one.url for one in places if not one.place_id]:
             message["search"] = [url for url in unknown if url]
+        if self._keys:
+            message["keys"] = [key.text for key in self._keys]
         self._places = json.dumps(message).encode()
         for tunnel in list(self._tunnels.values()):
             tunnel.tell(self._places)
+
+    def follow_keys(self, keys: Sequence[PublicKey]) -> None:
+        """Send the cluster's keys in the directory to all hosts if they have changed (13.4)."""
+        if keys != self._keys:
+            self._keys = keys
+            self.follow(self._known_places)
 
     async def stop(self) -> None:
         """Close all tunnels in order, and refuse new ones."""

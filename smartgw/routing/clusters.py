@@ -94,6 +94,12 @@ class ClusterView:
         )
 
     @property
+    def own_keys(self) -> tuple[PublicKey, ...]:
+        """The keys that the list has for this cluster: two during a key rotation."""
+        own = None if self.clusters is None else self.clusters.get(self.own_id)
+        return () if own is None else own.keys
+
+    @property
     def gateway_names(self) -> frozenset[str]:
         """The names or addresses that the list has for the gateways of this cluster."""
         listed = () if self.clusters is None else self.clusters.clusters

@@ -54,6 +54,7 @@ DOES_IO = {
     *("smartgw_dns.update", "smartgw_dns.transfers.notifier", "smartgw.zones"),
     *("smartgw_hosts.agent", "smartgw_hosts.boot", "smartgw_hosts.pinned_tls"),
     "smartgw_hosts.ownership.source",
+    "smartgw_hosts.tunnel.pins",
     "smartgw_hosts.write_guard",
     "smartgw_hosts.bus.client",
     "smartgw_hosts.bus.connection",

@@ -28,6 +28,7 @@ from smartgw_hosts.tunnel.dial import GatewayDialler, TunnelRefused
 from smartgw_hosts.tunnel.http2_app import Http2Apps
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening
+from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
 from smartgw_hosts.tunnel.places import MOST_UNMET, TunnelPlan
 from smartgw_hosts.tunnel.windows import Windows
 from smartgw_hosts.write_guard import WriteGuard
@@ -56,7 +57,10 @@ class TunnelAgent:
         gateways: URLs at which gateways take tunnels, such as `https://gw.example:8443`.
         to: host and port of the app.
         apps: the app ids that it serves.
-        pin: the key of the gateways' cluster. Without it they need a valid certificate.
+        pin: the key of the gateways' cluster, or several keys during a key rotation. Without it
+            they need a valid certificate.
+        pin_file: where the host stores the keys that it learns in a key rotation. They take
+            precedence over `pin`. The default is a file in `~/.local/state/smartgw`.
         tls: TLS context that checks it, by default with the system's authorities.
         token: an enrolment token for the first start, or a token of the platform. A file is read
             for each tunnel.
@@ -83,7 +87,8 @@ class TunnelAgent:
         apps: Iterable[str],
         host_id: str,
         identity: Identity,
-        pin: PublicKey | None = None,
+        pin: PublicKey | Iterable[PublicKey] | None = None,
+        pin_file: Path | None = None,
         tls: ssl.SSLContext | None = None,
         token: str | Path | None = None,
         cluster: str | None = None,
@@ -115,9 +120,15 @@ class TunnelAgent:
         served = check_app_ids(apps)
         address, key = str(self._gateways[0]), identity.public_key
         self._description = Description(address, served, key, weight, region, version, http2=http2)
+        self._pins = PinnedKeys(
+            configured=(pin,) if isinstance(pin, PublicKey) else pin or (),
+            path=pin_file or state_directory() / f"{key.key_id}.pins",
+        )
+        self._proven_keys: dict[TunnelConnection, PublicKey] = {}
+        self._listed_keys: dict[TunnelConnection, tuple[PublicKey, ...]] = {}
         # What no gateway would accept is refused here, not later.
         self._message(self._gateways[0], Greeting("any", "any", ""))
-        self._dialler = GatewayDialler(pin, tls, insecure=insecure)
+        self._dialler = GatewayDialler(self._pins, tls, insecure=insecure)
         self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
         self._plan = TunnelPlan(tunnels, self._known.urls)
         self._common_turn = 0
@@ -144,11 +155,14 @@ class TunnelAgent:
     def update(self, *, ready: bool) -> None:
         """Tell gateways whether the app accepts connections (contract 3.7)."""
         if ready != self._description.ready:
-            # What a host says holds for a tunnel, so all are replaced.
             self._description = replace(self._description, ready=ready)
-            self._version += 1
-            self._plan.renew()
-            self._wake.set()
+            self._replace_tunnels()
+
+    def _replace_tunnels(self) -> None:
+        """Open all tunnels again, because a host describes itself only in the handshake."""
+        self._version += 1
+        self._plan.renew()
+        self._wake.set()
 
     async def attempt(self, gateway: int) -> None:
         """Open a tunnel and leave again, to see whether a gateway accepts this host.
@@ -269,8 +283,12 @@ class TunnelAgent:
                 return False
             version = self._version
             transport, data = await connection.upgrade(url, self._message(url, greeting))
+            if connection.key is not None:
+                self._pins.verify(connection.key)  # it may have been retired during the handshake
             loop = asyncio.get_running_loop()
             tunnel = TunnelConnection(self, greeting.place, version, self._flush_queue, loop)
+            if connection.key is not None:
+                self._proven_keys[tunnel] = connection.key
             self._add(tunnel)
             tunnel.begin(transport, data)
             ready = self._description.ready and version == self._version
@@ -296,7 +314,7 @@ class TunnelAgent:
         token = self._token
         if isinstance(token, Path):
             token = token.read_text().strip()
-        return encode_opening(message, greeting, self._identity, token)
+        return encode_opening(message, greeting, self._identity, token, self._pins.stored)
 
     def _warn_of_failing_search(self) -> None:
         if self._plan.search_failing:
@@ -331,6 +349,9 @@ class TunnelAgent:
         for other in self._open:
             if other.place == tunnel.place and other.version < tunnel.version:
                 other.leave()
+                # It may carry a stream for hours, but its gateway can no longer update the keys.
+                self._proven_keys.pop(other, None)
+                self._listed_keys.pop(other, None)
 
     def told(
         self, tunnel: TunnelConnection, places: Mapping[str, str | None], search: list[str] | None
@@ -341,7 +362,31 @@ class TunnelAgent:
         self._plan.told(tunnel.place, places, search)
         self._wake.set()
 
+    def keys_listed(self, tunnel: TunnelConnection, keys: tuple[PublicKey, ...]) -> None:
+        # Only a gateway that has proven a pinned key may change the pins.
+        if keys and tunnel in self._proven_keys:
+            self._listed_keys.pop(tunnel, None)  # the newest list goes last
+            self._listed_keys[tunnel] = keys
+            self._update_pins()
+
+    def _update_pins(self) -> None:
+        """Pin the keys that any connected gateway lists or uses.
+
+        Gateways get a new directory at different times, so a single list must not retire a key.
+        """
+        if self._listed_keys and not self._ending:
+            keys = frozenset(self._proven_keys.values()).union(*self._listed_keys.values())
+            if self._pins.replace(keys):
+                self._replace_tunnels()
+
     def lost(self, tunnel: TunnelConnection) -> None:
+        proven = self._proven_keys.pop(tunnel, None)
+        newest = next(reversed(self._listed_keys), None) is tunnel
+        listed = self._listed_keys.pop(tunnel, ())
+        # This tunnel may have kept a retired key alive. But losing the newest list must not let an
+        # outdated list retire the next key.
+        if proven is not None and not (newest and proven in listed):
+            self._update_pins()
         self._open.discard(tunnel)
         served = tunnel in self._named
         self._named.discard(tunnel)

@@ -17,6 +17,7 @@ from smartgw_hosts.http.http2_roles import Http2ServerSession, Pairs
 from smartgw_hosts.http.http2_session import INTERNAL_ERROR, REFUSED_STREAM, StreamTransport
 from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.sidecar.http import request_to_app
 from smartgw_hosts.sidecar.replies import error_body, fault_lines
 from smartgw_hosts.sidecar.upstream import (
@@ -28,7 +29,13 @@ from smartgw_hosts.sidecar.upstream import (
 )
 from smartgw_hosts.tunnel.fields import SWITCHED, accepts, field_pairs, request_head
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2Apps
-from smartgw_hosts.tunnel.places import PATH, PLACES_BYTES, read_places, read_search
+from smartgw_hosts.tunnel.places import (
+    PATH,
+    PLACES_BYTES,
+    read_cluster_keys,
+    read_places,
+    read_search,
+)
 from smartgw_hosts.tunnel.windows import (
     FIRST_WINDOW,
     MAX_STREAMS,
@@ -65,6 +72,9 @@ class TunnelOwner(Protocol):
         self, tunnel: "TunnelConnection", places: Mapping[str, str | None], search: list[str] | None
     ) -> None:
         """Handle the results of `read_places` and `read_search`."""
+
+    def keys_listed(self, tunnel: "TunnelConnection", keys: tuple[PublicKey, ...]) -> None:
+        """Handle the cluster keys that a gateway has listed."""
 
     def lost(self, tunnel: "TunnelConnection") -> None:
         """Forget a tunnel that has ended."""
@@ -279,12 +289,14 @@ class TunnelledRequest:
         try:
             places = read_places(body)
             search = read_search(body)
+            keys = read_cluster_keys(body)
         except ValueError as error:
             self._answer(400, error_body(400, "malformed", str(error)))
             return
         self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
         self._tunnel.flush_soon()
         self._tunnel.told(places, search)
+        self._owner.keys_listed(self._tunnel, keys)
 
     def lost(self) -> None:
         """Handle the end of the stream. The app's request is aborted if it is not over."""

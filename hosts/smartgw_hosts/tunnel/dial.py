@@ -30,6 +30,7 @@ from smartgw_hosts.tunnel.opening import (
     OpeningFault,
     read_greeting,
 )
+from smartgw_hosts.tunnel.pins import PinnedKeys
 
 _BOUNDS: Final = Bounds(head=16_384)
 _BODY_BYTES: Final = 65_536
@@ -61,6 +62,8 @@ class GatewayConnection(asyncio.Protocol):
     transport: asyncio.Transport
     app_url = ""
     """The URL of the host's app, if the gateway sent one when it accepted the tunnel."""
+    key: PublicKey | None = None
+    """The pinned key that the gateway has proven, if any."""
 
     def __init__(self) -> None:
         self._data = b""
@@ -140,16 +143,16 @@ class GatewayDialler:
     """Dials gateways that prove a pinned key, or have a valid certificate.
 
     Args:
-        pin: the cluster's key, or None.
+        pins: the cluster's keys. Without any, the gateway needs a valid certificate.
         tls: context that checks certificates, by default with the system's authorities.
         insecure: dial other machines without TLS too.
     """
 
     def __init__(
-        self, pin: PublicKey | None, tls: ssl.SSLContext | None, *, insecure: bool = False
+        self, pins: PinnedKeys, tls: ssl.SSLContext | None, *, insecure: bool = False
     ) -> None:
-        self._pin = pin
-        self._tls = pinned_tls.sending() if pin is not None else tls
+        self._pins = pins
+        self._tls = pinned_tls.sending() if pins.keys else tls
         self._insecure = insecure
         self._resolver = CachingResolver()
 
@@ -182,10 +185,9 @@ class GatewayDialler:
         if secured is None:
             raise ConnectionResetError("it ended the connection")
         connection.transport = secured
-        if self._pin is not None:
-            key = pinned_tls.key_of(secured.get_extra_info("ssl_object"))
-            if key != self._pin:
-                raise OSError("it does not prove the pinned key; it may be another server")
+        if self._pins.keys:
+            connection.key = pinned_tls.key_of(secured.get_extra_info("ssl_object"))
+            self._pins.verify(connection.key)
 
 
 class _ForwardProxy(NamedTuple):

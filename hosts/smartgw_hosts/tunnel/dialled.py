@@ -82,6 +82,10 @@ class TunnelledHosts:
         host = self._hosts.get(host_id)
         return {} if host is None else host.tunnels
 
+    def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
+        """Return the cluster keys that a known host reported in its newest handshake."""
+        return self._hosts[host_id].opening.pins
+
     def last_end(self, host_id: str) -> str:
         """Return why the last tunnel of a host ended, or empty."""
         host = self._hosts.get(host_id)

@@ -5,6 +5,7 @@ greeting's nonce.
 """
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -31,6 +32,8 @@ PROTOCOL: Final = b"smartgw-tunnel/1"
 MESSAGE_BYTES: Final = 8_192
 NONCE_BYTES: Final = 32
 PLACE_BYTES: Final = 8
+MAX_PINS: Final = 16
+"""A cluster has two keys during a rotation. Gateways with different directories may list more."""
 
 _CONTEXT: Final = b"smartgw/tunnel/v1"
 
@@ -128,6 +131,17 @@ class Greeting:
         return json.dumps(members).encode()
 
 
+def parse_keys(value: object, limit: int = MAX_PINS) -> tuple[PublicKey, ...]:
+    """Parse a JSON list of public keys.
+
+    Raises:
+        ValueError: The value is not a list of at most `limit` valid keys.
+    """
+    if not isinstance(value, list) or len(value) > limit:
+        raise ValueError(f"expected a list of at most {limit} public keys")
+    return tuple(PublicKey.parse(str(text)) for text in value)
+
+
 def read_greeting(data: bytes) -> Greeting:
     """Parse a greeting. Raises ValueError."""
     members = parse_object(data)
@@ -146,6 +160,8 @@ class TunnelOpening:
         token: the secret of an enrolment token, a token of the platform, or None.
         resets: the number of aborted requests that the host allows, 0 for any, None for the limits
             of common HTTP/2 servers.
+        pins: the cluster keys that the host has stored, or None if it does not report them. A host
+            that verifies certificates reports an empty list.
     """
 
     claims: Message
@@ -156,6 +172,7 @@ class TunnelOpening:
     resets: int | None
     signed: bytes
     signature: bytes
+    pins: tuple[PublicKey, ...] | None = None
 
     def is_signed_by(self, key: PublicKey) -> bool:
         """Return whether `key` signed the message."""
@@ -163,13 +180,19 @@ class TunnelOpening:
 
 
 def encode_opening(
-    message: Message, greeting: Greeting, identity: Identity, token: str | None = None
+    message: Message,
+    greeting: Greeting,
+    identity: Identity,
+    token: str | None = None,
+    pins: Iterable[PublicKey] | None = None,
 ) -> bytes:
     """Sign the message that opens a tunnel. Our own HTTP/2 server allows any number of resets."""
     members = messages.members_of(message)
     members |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
     if token is not None:
         members["token"] = token
+    if pins is not None:
+        members["pins"] = sorted(key.text for key in pins)
     return messages.sign(_subject(greeting.cluster, message.host_id), members, _CONTEXT, identity)
 
 
@@ -204,6 +227,7 @@ def read_opening(data: bytes, length: int) -> TunnelOpening:
             raise ValueError("token: must be a string")
         if resets is not None and not (type(resets) is int and resets >= 0):
             raise ValueError("resets: must be a number from 0")
+        pins = parse_keys(members["pins"]) if "pins" in members else None
         claims = messages.read_message(members, MessageKind.ANNOUNCE)
     except BusMessageRefused as refused:
         many = refused.reason is MessageFault.TOO_MANY
@@ -214,7 +238,7 @@ def read_opening(data: bytes, length: int) -> TunnelOpening:
     assert claims.description is not None, "an announcement has one"
     signed = messages.signed_bytes(_subject(cluster, claims.host_id), body)
     return TunnelOpening(
-        claims, claims.description, cluster, nonce, token, resets, signed, signature
+        claims, claims.description, cluster, nonce, token, resets, signed, signature, pins
     )
 
 

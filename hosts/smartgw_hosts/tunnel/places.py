@@ -11,8 +11,10 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.tunnel.opening import parse_keys
 
 PATH: Final = b"/.well-known/smartgw/places"
 """The target of the request that names the places. Its method is PUT."""
@@ -64,6 +66,11 @@ def read_search(data: bytes) -> list[str] | None:
     if not isinstance(urls, list) or not all(isinstance(url, str) for url in urls):
         raise ValueError("search: must be a list of URLs")
     return [str(parse_address(url)) for url in urls[:MAX_KNOWN_URLS]]
+
+
+def read_cluster_keys(data: bytes) -> tuple[PublicKey, ...]:
+    """Return the cluster's keys in the same request, which may list none. Raises ValueError."""
+    return parse_keys(parse_object(data).get("keys", []))
 
 
 class _Target:

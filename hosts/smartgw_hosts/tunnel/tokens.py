@@ -13,6 +13,7 @@ from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.tunnel.opening import parse_keys
 
 SECRET_BYTES: Final = 32
 
@@ -98,6 +99,7 @@ class JoinString:
         apps: the apps that the host serves, unless it is told others.
         prefix: the beginning of the host's id.
         cluster: the cluster that the token belongs to, or "" if the string does not say.
+        other_pins: the cluster's other keys during a key rotation.
     """
 
     url: str
@@ -106,6 +108,12 @@ class JoinString:
     apps: tuple[str, ...]
     prefix: str = ""
     cluster: str = ""
+    other_pins: tuple[PublicKey, ...] = ()
+
+    @property
+    def pins(self) -> tuple[PublicKey, ...]:
+        """All keys that the gateway may prove."""
+        return () if self.pin is None else (self.pin, *self.other_pins)
 
     def encode(self) -> str:
         """Return the string."""
@@ -117,6 +125,8 @@ class JoinString:
             "prefix": self.prefix,
             "cluster": self.cluster,
         }
+        if self.other_pins:
+            members["other_pins"] = tuple(key.text for key in self.other_pins)
         return _PREFIX + encode64(json.dumps(members, separators=(",", ":")).encode())
 
 
@@ -136,6 +146,7 @@ def read_join(text: str) -> JoinString:
             tuple(map(check_app_id, apps)),
             check_id("prefix", prefix) if prefix else "",
             check_id("cluster id", cluster) if cluster else "",
+            parse_keys(members.get("other_pins", [])),
         )
     except (KeyError, ValueError):
         pass

@@ -130,7 +130,14 @@ class FakeTunnels:
     """Where hosts dial a gateway, which none has done."""
 
     hosts: TunnelledHosts = field(default_factory=lambda: TunnelledHosts(2.0, 300.0))
-    address: tuple[str, str | None] = "https://gw.example:8443", None
+    own_key: None = None
+    listed_keys: tuple[()] = ()
+
+    def host_pins(self) -> list[object]:
+        return []
+
+    def open_tokens(self) -> list[str]:
+        return []
 
 
 @dataclass(slots=True)

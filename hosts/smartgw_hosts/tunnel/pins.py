@@ -1,0 +1,151 @@
+"""The cluster keys that a tunnel host accepts, and how they follow a key rotation (contract 13.4).
+
+A gateway that has proven a pinned key lists the cluster's current keys. The host stores that list,
+and prefers it to the pins it was started with, which may have been retired since.
+"""
+
+import json
+import logging
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.tunnel.opening import MAX_PINS, parse_keys
+
+_MAX_RETIRED: Final = 64
+
+_log = logging.getLogger(__name__)
+
+
+def state_directory() -> Path:
+    """Return the directory for a host's files when the user names none."""
+    base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(base) / "smartgw"
+
+
+class PinnedKeys:
+    """The keys of which a gateway must prove one.
+
+    Args:
+        configured: The pins from the command line or the join string. If the file has never seen
+            one of them, the operator has supplied a new key, which replaces the stored keys.
+        path: The file for learned keys. It is written only when the keys change.
+
+    Attributes:
+        keys: The keys that are accepted now.
+        stored: The keys that will be accepted after a restart.
+
+    Raises:
+        ValueError: There are too many pins, or the file is unreadable. Ignoring the file would
+            make the host accept retired keys again.
+    """
+
+    def __init__(self, configured: Iterable[PublicKey], path: Path) -> None:
+        self._configured = tuple(dict.fromkeys(configured))
+        if len(self._configured) > MAX_PINS:
+            raise ValueError(f"a host can pin at most {MAX_PINS} cluster keys")
+        self._path = path
+        learned, self._retired = self._load() if self._configured else ((), ())
+        if {*learned, *self._retired}.issuperset(self._configured):
+            self.keys = frozenset(learned)
+        else:
+            self.keys = frozenset(self._configured).difference(self._retired)
+            self._retired += tuple(key for key in learned if key not in self.keys)
+        self.stored = self.keys
+
+    def _load(self) -> tuple[tuple[PublicKey, ...], tuple[PublicKey, ...]]:
+        """Return the current and the retired keys in the file."""
+        try:
+            fields = parse_object(self._path.read_bytes())
+            keys = parse_keys(fields.get("keys"))
+            if not keys:
+                raise ValueError("it lists no key")
+            return keys, parse_keys(fields.get("retired"), _MAX_RETIRED + MAX_PINS)
+        except (FileNotFoundError, NotADirectoryError):
+            return (), ()
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise ValueError(
+                f"cannot read the stored cluster keys in {self._path} ({reason}); fix the file, or "
+                "delete it and start the host with the cluster's current key or a new join string"
+            ) from None
+
+    def replace(self, keys: frozenset[PublicKey]) -> bool:
+        """Accept exactly these keys from now on. Return whether `stored` has changed."""
+        if not keys or len(keys) > MAX_PINS:
+            return False
+        if keys != self.keys:
+            _log.info("the cluster's keys are now %s", _names(keys))
+            retired = (key for key in (*self._retired, *self.keys) if key not in keys)
+            self._retired = tuple(retired)[-_MAX_RETIRED:]
+            self.keys = keys
+        if keys == self.stored:
+            return False
+        try:
+            self._save()
+        except OSError as error:
+            _log.error(
+                "cannot store the cluster's keys in %s (%s), so this host will be locked out if it "
+                "restarts after the key rotation; make the directory writable and restart the host",
+                self._path,
+                error.strerror,
+            )
+            return False
+        self.stored = keys
+        return True
+
+    def _save(self) -> None:
+        # The configured pins are always recorded, or the next start would take them for new ones.
+        retired = dict.fromkeys((*self._retired, *self._configured))
+        fields = {
+            "keys": sorted(key.text for key in self.keys),
+            "retired": [key.text for key in retired if key not in self.keys],
+        }
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # Two processes of one host overlap during a restart.
+        temporary = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
+        try:
+            with os.fdopen(os.open(temporary, flags, 0o600), "w") as file:
+                file.write(json.dumps(fields) + "\n")
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, self._path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        directory = os.open(self._path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+    def verify(self, key: PublicKey | None) -> None:
+        """Check the key that a server has proven.
+
+        Raises:
+            OSError: The key is not pinned. The message names the likely cause and the fix.
+        """
+        if key in self.keys:
+            return
+        if key is None:
+            cause = "it has no cluster key, so it is another server or a listener for HTTPS"
+        elif key in self._retired:
+            cause = (
+                f"its key {key.text} was retired by a key rotation. If the cluster really uses "
+                f"that key again, delete {self._path} and restart this host with that key as --pin"
+            )
+        else:
+            cause = (
+                f"its key is {key.text}. Either it is another server, or the cluster's key was "
+                "rotated while this host was offline or after its join string was created. If "
+                "`smartgw cluster-keys` on a gateway shows that key, restart this host with that "
+                "key as --pin, or with a new join string"
+            )
+        raise OSError(f"the server does not prove the pinned key {_names(self.keys)}: {cause}")
+
+
+def _names(keys: Iterable[PublicKey]) -> str:
+    return ", ".join(sorted(key.text for key in keys))

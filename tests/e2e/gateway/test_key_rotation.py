@@ -1,0 +1,228 @@
+"""13.4: a rotation of the cluster key, as in docs/clusters.md, takes tunnel hosts along."""
+
+import json
+import signal
+import threading
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.cli import main
+from smartgw_hosts import keyfile
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.tunnel.tokens import read_join
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
+from tests.support.generations import Successor, end, exit_code, handing_over
+from tests.support.raw_peer import entry, write_list
+from tests.support.servers import Nats, free_port
+from tests.support.state_stores import BUCKET
+from tests.support.tunnel_hosts import DiallingHost, TunnelledHost
+from tests.support.upstreams import Upstream, serve
+
+
+class JoinedHost(DiallingHost):
+    """`smartgw host --join`."""
+
+    def __init__(self, cluster: Cluster, host_id: str, to_port: int, join: str) -> None:
+        super().__init__(cluster, host_id, host_id, to_port, read_join(join).url, "--join", join)
+
+
+@contextmanager
+def load(gateway: Gateway, apps: Sequence[str]) -> Iterator[Counter[object]]:
+    """Send writes, which are not retried like reads, to each app. Yield the count of outcomes."""
+    outcomes = Counter[object]()
+    stop = threading.Event()
+
+    def send() -> None:
+        while not stop.wait(0.02):
+            for app in apps:
+                try:
+                    status = gateway.ask(f"{app}.{BASE_DOMAIN}", "/", "POST", body=b"x").status
+                    outcomes[200 if status == 200 else (app, status)] += 1
+                except (OSError, AssertionError) as error:
+                    outcomes[app, repr(error)] += 1
+
+    thread = threading.Thread(target=send)
+    thread.start()
+    try:
+        yield outcomes
+    finally:
+        stop.set()
+        thread.join()
+
+
+def test_a_key_rotation_loses_no_request(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old = keyfile.generate(tmp_path / "old.seed")
+    new = keyfile.generate(tmp_path / "new.seed")
+    old_pin = old.public_key.text
+    new_pin = new.public_key.text
+    address = f"127.0.0.1:{free_port()}"
+    url = f"https://{address}"
+    directory = tmp_path / "clusters.json"
+
+    def list_keys(*keys: str) -> None:
+        write_list(directory, {**entry("c1", url), "keys": keys})
+
+    def smartgw(*words: str) -> Any:
+        capsys.readouterr()
+        main([*words, "--json", "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
+        return json.loads(capsys.readouterr().out)
+
+    def join_string(app_id: str) -> str:
+        return str(smartgw("enrol", "--token", "--app", app_id)["join"])
+
+    def pending(*listed: str) -> dict[str, str] | None:
+        (report,) = smartgw("cluster-keys")["gateways"]
+        states = {host["host_id"]: host["state"] for host in report["pending"]}
+        del states["marker"]  # the test cluster's own entry in the enrollment file
+        return states if set(report["listed"]) == set(listed) else None
+
+    def dialing(host_id: str, pin: str) -> DiallingHost:
+        host = DiallingHost(cluster, host_id, host_id, app.port, url, "--pin", pin)
+        stack.callback(host.stop)
+        return host
+
+    def joining(host_id: str, join: str) -> DiallingHost:
+        host = JoinedHost(cluster, host_id, app.port, join)
+        stack.callback(host.stop)
+        return host
+
+    def sdk_host() -> TunnelledHost:
+        host = TunnelledHost(
+            cluster, "sdk", "sdk", serve, [url], pin=old.public_key, pin_file=tmp_path / "sdk.pins"
+        )
+        stack.callback(host.end)
+        return host
+
+    def wait_for(*apps: str) -> None:
+        wait_until(lambda: all(gateway.ask(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps))
+
+    with ExitStack() as stack:
+        nats = stack.enter_context(Nats(jetstream=True))
+        cluster = Cluster(nats=nats, enrolled=0)
+        stack.callback(cluster.stop)
+        app = Upstream(serve)
+        stack.callback(app.close)
+        enrolled = ("sidecar", "pinned", "sdk", "asleep", "absent")
+        cluster.enrol(*(cluster.entry(name, [name]) for name in enrolled))
+        list_keys(old_pin)
+        gateway = handing_over(
+            cluster,
+            {
+                "listen": {"links": address},
+                "identity": {"seed_file": str(tmp_path / "old.seed")},
+                "peers": {"file": str(directory)},
+                "state": {"bucket": BUCKET},
+                "processes": {"unready_wait": 0},
+            },
+        )
+        stack.callback(gateway.stop)
+        sidecar = Sidecar(cluster, "sidecar", ["sidecar"], app.port, raw=False)
+        stack.callback(sidecar.stop)
+        pinned = dialing("pinned", old_pin)
+        asleep = dialing("asleep", old_pin)
+        joined = joining("joined", join_string("joined"))
+        sdk = sdk_host()
+        for host in (sidecar, pinned, asleep, joined):
+            host.spawn()
+        serving = ("sidecar", "pinned", "joined", "sdk")
+        wait_for(*serving, "asleep")
+        end(asleep)
+
+        with load(gateway, serving) as outcomes:
+            list_keys(old_pin, new_pin)
+            offline = {"asleep": "missing_key", "absent": "unknown"}
+            wait_until(lambda: pending(old_pin, new_pin) == offline)
+            assert main(["cluster-keys", "--endpoint", f"127.0.0.1:{gateway.internal_port}"]) == 1
+            assert "3/6 tunnel hosts are ready" in capsys.readouterr().out
+            created_during = join_string("late")
+
+            gateway.config.write_text(gateway.config.read_text().replace("old.seed", "new.seed"))
+            successor = Successor(gateway)
+            stack.callback(successor.stop)
+            successor.start()
+            assert exit_code(gateway) == 0
+            first, gateway = gateway, successor
+
+            list_keys(new_pin)
+            wait_until(lambda: pending(new_pin) == {"asleep": "unknown", "absent": "unknown"})
+            sent = outcomes[200]
+            wait_until(lambda: outcomes[200] > sent + len(serving))
+        assert set(outcomes) == {200}, outcomes
+
+        # The hosts restart with their original commands, which name only the old key.
+        for host in (pinned, joined):
+            end(host, signal.SIGKILL)
+        sdk.end()
+        wait_until(lambda: not any(gateway.known(one).get("tunnels") for one in serving[1:]))
+        for host in (pinned, joined, asleep, joining("late", created_during)):
+            host.spawn()
+        sdk_host()
+        wait_for(*serving, "late")
+
+        # A host that slept through the rotation says why it is locked out, and a new pin fixes it.
+        wait_until(lambda: "was rotated while this host was offline" in asleep.log())
+        assert f"its key is {new_pin}" in asleep.log()
+        dialing("asleep", new_pin).spawn()
+        wait_for("asleep")
+
+        # Whoever has the old key can no longer pose as a gateway.
+        assert end(gateway) == 0
+        gateway.config.write_text(gateway.config.read_text().replace("new.seed", "old.seed"))
+        gateway.spawn()
+        for host in (pinned, joined):
+            wait_until(lambda host=host: "was retired by a key rotation" in host.log())  # type: ignore[misc]
+        for server in (first, gateway, sidecar, pinned, joined, asleep):
+            assert "Traceback" not in server.log()
+
+
+def test_gateways_with_different_keys_see_each_other(tmp_path: Path) -> None:
+    """Otherwise hosts would not learn of a gateway that has already switched keys."""
+    seeds = [seed_file(tmp_path / f"{name}.seed", name) for name in ("old", "new")]
+    keys: list[PublicKey] = [keyfile.load(seed).public_key for seed in seeds]
+    addresses = [f"127.0.0.1:{free_port()}" for _ in seeds]
+    urls = [f"https://{address}" for address in addresses]
+    directory = tmp_path / "clusters.json"
+    write_list(directory, {**entry("c1", *urls), "keys": [key.text for key in keys]})
+
+    def report(gateway: Gateway) -> Any:
+        return json.loads(gateway.internal("/api/v3/cluster-keys")[1])
+
+    def stored_keys() -> set[str]:
+        return set(json.loads((tmp_path / "pins").read_text())["keys"])
+
+    with ExitStack() as stack:
+        cluster = Cluster(enrolled=1)
+        stack.callback(cluster.stop)
+        made = [
+            Gateway(
+                cluster,
+                {
+                    "listen": {"links": address},
+                    "identity": {"seed_file": str(seed)},
+                    "peers": {"file": str(directory)},
+                    "tunnels": {"url": f"https://{address}"},
+                },
+            )
+            for seed, address in zip(seeds, addresses, strict=True)
+        ]
+        gateways = cluster.start(*made)
+        host = TunnelledHost(
+            cluster, "shop", "host-0", serve, urls[:1], pin=keys[0], pin_file=tmp_path / "pins"
+        )
+        stack.callback(host.end)
+        wait_until(lambda: all(one.state("host-0") == "healthy" for one in gateways))
+
+        # The host keeps a key for as long as a connected gateway uses it, and no longer.
+        write_list(directory, {**entry("c1", *urls), "keys": [keys[1].text]})
+        for gateway in gateways:
+            wait_until(lambda gateway=gateway: report(gateway)["listed"] == [keys[1].text])  # type: ignore[misc]
+        wait_until(lambda: stored_keys() == {key.text for key in keys})
+        gateways[0].stop()
+        wait_until(lambda: stored_keys() == {keys[1].text})
