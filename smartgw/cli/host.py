@@ -27,6 +27,7 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
+from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import ANY, read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
@@ -85,8 +86,8 @@ With --gateway, the host refuses writes for apps that another cluster owns
 (421). With --raw or --http2, it does so only through a --tunnel.
 
 SIGTERM and Ctrl-C end it in order: it leaves the bus, finishes what is in
-flight (20 s) and exits; a second one ends it at once. The file KEY.boot beside
-the key remembers the last start.
+flight (--shutdown-timeout) and exits; a second one ends it at once. The file
+KEY.boot beside the key remembers the last start.
 """
 
 _log = logging.getLogger("smartgw.host")
@@ -254,6 +255,7 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
         on_app=lambda up: agent.update(ready=up),
         deployments=dict(args.deployment or ()),
         provider=args.provider,
+        shutdown_timeout=args.shutdown_timeout,
     )
     return agent, sidecar
 
@@ -407,6 +409,14 @@ def _weight(text: str) -> int:
     return int(text)
 
 
+def _shutdown_timeout(text: str) -> float:
+    try:
+        seconds = float(text)
+    except ValueError:
+        raise ValueError(f"{text[:80]!a} must be a number of seconds, such as 60") from None
+    return check_shutdown_timeout(seconds)
+
+
 def _bus(text: str) -> str:
     BusAddress.parse(text, "a NATS server")
     return text
@@ -548,6 +558,14 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         checked(_weight),
         "100",
         "this host's share among those of an app, 1 to 1000 (default: 100)",
+    ),
+    (
+        "shutdown-timeout",
+        "SECONDS",
+        checked(_shutdown_timeout),
+        f"{SHUTDOWN_TIMEOUT:g}",
+        "how long requests and streams in progress may take after SIGTERM "
+        f"(default: {SHUTDOWN_TIMEOUT:g})",
     ),
     ("region", "TEXT", checked(_text), "", "where this host is, for routes and status"),
     (

@@ -152,6 +152,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
         http2=args.http2,
         deployments=dict(args.deployment or ()),
         provider=args.provider,
+        shutdown_timeout=args.shutdown_timeout,
     )
 
 

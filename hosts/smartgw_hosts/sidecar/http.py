@@ -96,6 +96,7 @@ class SidecarConnection(asyncio.Protocol):
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
+        self.upgraded = False
         self.deadline = time.monotonic() + HEAD_TIMEOUT
         self._input = b""
 
@@ -425,6 +426,7 @@ class HttpConnection(SidecarConnection):
             app.transport.abort()
             self.on_fault("app_malformed", "the app switched protocols before the request was over")
             return
+        self.upgraded = True
         app.become_relay()
         join(self.transport, app.transport, lambda: self._registry.lost(self), self._tunnelled)
         self._tunnelled()

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
+from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.provider import Provider
@@ -22,8 +23,6 @@ CONNECTIONS: Final = 50_000
 """Connections at once, fewer where the process may open few files: each may hold one to the app.
 One more is reset (slots.py says which)."""
 RESERVE_FILES: Final = 32
-GRACE: Final = 20.0
-"""Seconds for what is in flight when the sidecar stops (contract 11.1)."""
 SETTLE: Final = 0.5
 """Seconds for gateways to hear the host's `leave`, before their kept connections end."""
 BACKLOG: Final = 1024
@@ -48,6 +47,7 @@ class Sidecar:
         http2: the app speaks HTTP/2. Its bytes are relayed in the same way.
         deployments: the servers of deployments of models, see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
+        shutdown_timeout: seconds that requests in progress have to finish when the host stops.
     """
 
     def __init__(
@@ -63,7 +63,9 @@ class Sidecar:
         on_app: Callable[[bool], None] | None = None,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
+        shutdown_timeout: float = SHUTDOWN_TIMEOUT,
     ) -> None:
+        self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self.responder = responder
         # Of bytes that are relayed unparsed nobody knows which are a write.
         self.guard = None if raw or http2 else guard
@@ -116,8 +118,15 @@ class Sidecar:
             # So that the first announcement is right already.
             await wait_at_most(self.pool.seen, FIRST_LOOK)
 
-    async def stop(self, grace: float = GRACE) -> None:
-        """Stop accepting, finish requests for `grace` seconds, and abort the rest."""
+    async def stop(self, grace: float | None = None) -> None:
+        """Stop accepting, finish requests, and abort those that take too long.
+
+        Args:
+            grace: seconds to wait instead of `shutdown_timeout`.
+        """
+        if grace is None:
+            grace = self._shutdown_timeout
+        upgraded_until = time.monotonic() + UPGRADED_TIMEOUT
         self.stopping = True
         if self._listener is not None:
             self._listener.close()
@@ -129,6 +138,8 @@ class Sidecar:
                     for connection in self._places.all():
                         if connection.idle:
                             connection.transport.close()
+                        elif connection.upgraded and time.monotonic() >= upgraded_until:
+                            connection.transport.abort()
                     self._empty.clear()
                     await wait_at_most(self._empty, 0.1)
         except TimeoutError:

@@ -19,6 +19,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -35,8 +36,6 @@ from smartgw_hosts.write_guard import WriteGuard
 
 TUNNELS: Final = range(1, 9)
 """Tunnels to each gateway process (contract 13.6)."""
-GRACE: Final = 20.0
-"""Seconds for the present requests when the host ends (contract 13.11)."""
 DIAL_SECONDS: Final = 10.0
 """Timeout from the connection to the tunnel."""
 FIRST_LOOK: Final = 0.5
@@ -75,6 +74,7 @@ class TunnelAgent:
         http2: the app speaks HTTP/2, as gRPC needs it.
         deployments: the servers of deployments of models, see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
+        shutdown_timeout: seconds that requests in progress have to finish when the host stops.
 
     Raises ValueError for values that every gateway would refuse.
     """
@@ -104,7 +104,9 @@ class TunnelAgent:
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
+        shutdown_timeout: float = SHUTDOWN_TIMEOUT,
     ) -> None:
+        self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool: AppPool | Http2Apps = self._app
         self.guard = guard
@@ -213,15 +215,22 @@ class TunnelAgent:
         """Leave all gateways, and finish the present requests."""
         for tunnel in self._open:
             tunnel.leave()
+        timeout = self._shutdown_timeout
+        await self._wait_until_closed(min(timeout, UPGRADED_TIMEOUT))
+        for tunnel in list(self._open):
+            tunnel.reset_upgraded()
+        await self._wait_until_closed(max(0.0, timeout - UPGRADED_TIMEOUT))
+        if self._open:
+            _log.warning("%d tunnels were cut after %g s", len(self._open), timeout)
+        for tunnel in self._open:
+            tunnel.abort()
+
+    async def _wait_until_closed(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GRACE):
+            async with asyncio.timeout(seconds):
                 while self._open:
                     self._wake.clear()
                     await self._wake.wait()
-        if self._open:
-            _log.warning("%d tunnels were cut after %g s", len(self._open), GRACE)
-        for tunnel in self._open:
-            tunnel.abort()
 
     # ---- dialling ----
 

@@ -142,6 +142,12 @@ class TunnelConnection(Http2ServerSession["TunnelledRequest"]):
         """End the tunnel and all requests on it."""
         self.transport.abort()
 
+    def reset_upgraded(self) -> None:
+        """Abort the WebSockets and other upgraded connections on this tunnel."""
+        for stream in list(self._streams.values()):
+            if stream.upgraded:
+                stream.reset()
+
     def _end(self) -> None:
         if not self._closing:
             self._closing = True
@@ -214,6 +220,11 @@ class TunnelledRequest:
         self._trailers: list[bytes] = []
         self._unsure = False
         self._window = GrowingWindow(owner.windows)
+
+    @property
+    def upgraded(self) -> bool:
+        """Whether the app has switched to another protocol."""
+        return self._relay is not None
 
     # ---- what the gateway sends ----
 

@@ -1,0 +1,151 @@
+"""A stopping host finishes its streams for as long as a gateway does (contract 12.4)."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from smartgw.config.processes import ProcessesConfig
+from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
+from smartgw_hosts.sidecar import server
+from smartgw_hosts.tunnel import agent
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.generations import exit_code
+from tests.support.hosts.sidecar_client import front
+from tests.support.programs import run
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE, Server
+from tests.support.tunnel_hosts import DiallingHost, tunnelled
+from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
+
+
+class StreamingApp:
+    """Accepts WebSockets, and answers other requests with a stream that lasts until `finish`."""
+
+    def __init__(self) -> None:
+        self.finish = threading.Event()
+
+    def __call__(self, connection: Connection, request: Request) -> None:
+        if request.one("upgrade"):
+            accept(connection, request)
+            connection.ended(4 * PATIENCE)
+            return
+        connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+        self.finish.wait(4 * PATIENCE)
+        connection.send(b"1\r\nz\r\n0\r\n\r\n")
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster) -> Iterator[Gateway]:
+    made = cluster.gateway({"discovery": {"unhealthy_ttl": 300.0}})
+    yield made
+    made.stop()
+
+
+def start_stream(client: Downstream, hostname: str) -> None:
+    client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+    assert client.head().status == 200
+    assert client.chunk() == b"a"
+
+
+@contextlib.contextmanager
+def stopping_host(
+    gateway: Gateway, kind: str, *options: str
+) -> Iterator[tuple[Server, StreamingApp, Downstream]]:
+    """Run `smartgw host`, and send it SIGTERM while a client reads a stream."""
+    cluster, app = gateway.cluster, StreamingApp()
+    upstream = Upstream(each(app))
+    app_id, host_id = cluster.new_app(), cluster.new_host_id()
+    host: Server
+    if kind == "sidecar":
+        host = Sidecar(cluster, host_id, [app_id], upstream.port, raw=False)
+        host.how = list(options)
+    else:
+        url = f"http://127.0.0.1:{gateway.port}"
+        host = DiallingHost(cluster, app_id, host_id, upstream.port, url, *options)
+    with contextlib.closing(upstream), host, gateway.downstream() as client:
+        try:
+            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
+            host.signal(signal.SIGTERM)
+            yield host, app, client
+        finally:
+            app.finish.set()
+
+
+def test_the_defaults_are_those_of_a_gateway() -> None:
+    defaults = ProcessesConfig()
+    assert (defaults.drain_streams, defaults.drain) == (SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT)
+
+
+@pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
+def test_the_timeout_is_a_setting(gateway: Gateway, kind: str) -> None:
+    with stopping_host(gateway, kind, "--shutdown-timeout", "1.5") as (host, _, client):
+        assert exit_code(host) == 0
+        assert "were cut after 1.5 s" in host.log()
+        assert client.closed()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
+def test_a_long_stream_finishes_by_default(gateway: Gateway, kind: str) -> None:
+    with stopping_host(gateway, kind) as (host, app, client):
+        time.sleep(2 * UPGRADED_TIMEOUT)
+        app.finish.set()
+        assert client.chunk() == b"z"
+        assert exit_code(host) == 0
+
+
+@pytest.mark.parametrize("value", ["-1", "nan", "inf", "5m"])
+def test_an_invalid_timeout_is_a_usage_error(value: str) -> None:
+    code, _, errors = run("host", "http://127.0.0.1:1", f"--shutdown-timeout={value}")
+    assert code == 2
+    assert "seconds" in errors
+
+
+def test_a_tunnel_closes_websockets_before_streams(
+    cluster: Cluster, gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent, "UPGRADED_TIMEOUT", 0.1)
+    app = StreamingApp()
+    with (
+        tunnelled(cluster, gateway, script=each(app)) as host,
+        gateway.downstream() as stream,
+        gateway.downstream() as websocket,
+    ):
+        start_stream(stream, host.hostname)
+        websocket.send(HANDSHAKE.format(hostname=host.hostname).encode())
+        assert websocket.head().status == 101
+        stopping = threading.Thread(target=host.end)
+        stopping.start()
+        try:
+            websocket.rest()
+        finally:
+            app.finish.set()
+        assert stream.chunk() == b"z"
+        wait_until(lambda: not stopping.is_alive())
+
+
+def test_a_sidecar_closes_websockets_before_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "UPGRADED_TIMEOUT", 0.1)
+    app = StreamingApp()
+    with (
+        front(each(app)) as (_, sidecar),
+        sidecar.connect() as stream,
+        sidecar.connect() as websocket,
+    ):
+        start_stream(stream, "app.test")
+        websocket.send(HANDSHAKE.format(hostname="app.test").encode())
+        assert websocket.head().status == 101
+        stopping = threading.Thread(target=sidecar.stop, args=(4 * PATIENCE,))
+        stopping.start()
+        try:
+            assert websocket.closed()
+        finally:
+            app.finish.set()
+        assert stream.chunk() == b"z"
+        wait_until(lambda: not stopping.is_alive())
