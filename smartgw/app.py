@@ -5,6 +5,7 @@ With one worker, this process carries the traffic itself. With several, it contr
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import secrets
@@ -51,7 +52,8 @@ from smartgw.rollouts.service import Rollouts
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.reserved import Reserved
 from smartgw.routing.table import HostUpdate
-from smartgw.routing.tunnels import TunnelPlace
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
+from smartgw.state import predecessor
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.shared import FollowedState, SharedState, reserved
 from smartgw.state.state import DiscoveryState, lag_families, lagging
@@ -154,19 +156,11 @@ class SmartGateway:
         try:
             handed = () if taking is None else taking.listeners
             self._listeners = acquire(settings, self._activated, handed)
-            await self._start_parts(self._listeners)
             if taking is not None:
-                await self._wait_for(taking.hosts)
-                if self._worker_pool is not None:
-                    # The one before ends for us: not for workers that have died meanwhile.
-                    await self._worker_pool.there()
-                self.tunnels.expect(taking.dialled)
-                await self._data_plane.order(DrainStep.RESUME)
-                await self._api_listeners.open_internal(self._listeners.internal.socket)
-                await taking.take()
-                self.watch.report_now()  # the last one may be that of the generation before
-                _log.info("took over from the generation before")
+                with predecessor.running():
+                    await self._take_over(taking, self._listeners)
             else:
+                await self._start_parts(self._listeners, reporting=True)
                 await self._api_listeners.open_internal(self._listeners.internal.socket)
                 if self._activated:
                     # Clients wait in a queue that was there before us: better than a refusal.
@@ -176,12 +170,43 @@ class SmartGateway:
             if taking is not None:
                 taking.close()
         if path is not None:
-            self._offer = handover.Offer(
-                path, self._listeners, self._hosts.routed, self.tunnels.known, self._taken_over
-            )
+            self._offer = handover.Offer(path, self._listeners, self)
             self._offer.open(needed=taking is None)
+        if taking is not None:
+            _log.info("took over from the generation before")
 
-    async def _start_parts(self, listeners: Listeners) -> None:
+    async def _take_over(self, taking: handover.Taking, listeners: Listeners) -> None:
+        """Start beside the running gateway, and replace it when this one can serve its hosts."""
+        # Both generations have the same name, so only the one that serves reports.
+        await self._start_parts(listeners, reporting=False)
+        await self._wait_for(taking.hosts)
+        if self._worker_pool is not None:
+            # The one before ends for us: not for workers that have died meanwhile.
+            await self._worker_pool.there()
+        await taking.sync(self.own_places)
+        self.tunnels.expect(taking.dialled)
+        if taking.dialled:
+            await self._route_expected_hosts()
+        await self._data_plane.order(DrainStep.RESUME)
+        await self._api_listeners.open_internal(listeners.internal.socket)
+        await taking.take()
+        self.watch.reporting = True
+        self.watch.report_now()
+
+    async def _route_expected_hosts(self) -> None:
+        """Wait until every process holds requests for the tunnel hosts that are about to dial."""
+        plane = self._data_plane
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HANDOVER_SECONDS / 2):
+                if self._worker_pool is not None:
+                    await self._worker_pool.in_force()
+                    await self._worker_pool.refresh()
+                while plane.filling:
+                    await asyncio.sleep(0.05)
+                    await self.refresh()
+        plane.expect_tunnels()
+
+    async def _start_parts(self, listeners: Listeners, *, reporting: bool) -> None:
         await self._counting.start()
         settings = self._counting.told(self.settings)
         own = own_endpoints(listener.socket for listener in listeners.all)
@@ -244,6 +269,7 @@ class SmartGateway:
             None if self.durable is None else report,
             self._changes,
         )
+        self._watch.reporting = reporting
         self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
         self._bus = make_bus(settings, "discovery", self._local_plane.write_out, self._bus_state)
         self._discovery = self._hosts.discovery = Discovery(
@@ -408,13 +434,36 @@ class SmartGateway:
                 return
             await asyncio.sleep(0.05)
 
-    async def _taken_over(self) -> None:
+    # ---- the old generation's side of a handover: see `handover.OldGeneration` ----
+
+    def routed_hosts(self) -> Sequence[str]:
+        """Return the ids of the announced hosts that are healthy."""
+        return self._hosts.routed()
+
+    def tunnel_hosts(self) -> Sequence[object]:
+        """Return the hosts that have tunnels, as JSON."""
+        return self.tunnels.known()
+
+    def handover_aborted(self) -> None:
+        """Restore the operator's token file, which the new generation may have replaced."""
+        assert self._listeners is not None
+        self._api_listeners.write_token(self._listeners.internal.socket)
+
+    async def release_sockets(self, successors: Sequence[TunnelPlace]) -> None:
         """Stop accepting, because the next generation serves now."""
-        self.watch.hand_over()
+        assert self._listeners is not None
+        self.watch.reporting = False
         await self.leaving.begin(wait=False, final=True)
+        self.tunnels.hand_over(successors)
         await self._api_listeners.close_internal()
         await self.dns.release()
-        # What outlives a restart is the next generation's to keep.
+        # This process may drain for minutes. If the next generation dies meanwhile, a socket that
+        # is still open here would keep every gateway from starting.
+        self._listeners.close()
+        await self.refresh()  # a worker answers after it has closed its copies
+
+    async def release_files(self) -> None:
+        """Leave the files that outlive a restart to the next generation."""
         await self._state.stop()
         if self._shared is not None:
             await self._shared.hand_over()
@@ -494,6 +543,8 @@ class SmartGateway:
         for part in parts:
             if part is not None:
                 yield from part.faults()
+        if bus is not None and not bus.connected:
+            yield from self._state.outage_faults()
         yield from lagging(self._discovery, now)
         if plane is not None:
             yield from self._counting.faults(self._counted())

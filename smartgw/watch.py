@@ -142,6 +142,8 @@ class ProblemWatch:
     change. It is None without shared state.
 
     Attributes:
+        reporting: whether reports are sent. Both generations of a handover have the same name, so
+            the one that does not serve stays silent, even when it ends.
         on_report: each is called with every report, also with those of this gateway.
         on_traffic: each is called with the requests of every second.
         reporters: each returns some more members of this gateway's report.
@@ -182,7 +184,7 @@ class ProblemWatch:
         self._news = asyncio.Event()
         gateway.acceptance.on_report = self.report_now
         self._due = self._reported_at = 0.0
-        self._handed_over = False
+        self.reporting = True
         self._places: tuple[tuple[str, str], ...] = ()
         self._gone: dict[str, _Unreachable] = {}
         self._zones: dict[str, Zone | None] = {}
@@ -206,10 +208,6 @@ class ProblemWatch:
             asyncio.create_task(self._run(), name="problems"),
             asyncio.create_task(self._reach.run(), name="reach of peers"),
         ]
-
-    def hand_over(self) -> None:
-        """Report no more, not even the end: the next generation has the same name."""
-        self._handed_over = True
 
     async def stop(self) -> None:
         """Tell the others that this gateway ends in order, and stop."""
@@ -580,7 +578,7 @@ class ProblemWatch:
 
     def report_now(self, *, leaving: bool = False) -> None:
         """Send this gateway's report to all others."""
-        if not self._handed_over:
+        if self.reporting:
             self._reported_at = time.monotonic()
             self._send(self._made(leaving=leaving))
 

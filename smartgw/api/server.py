@@ -388,11 +388,15 @@ class ApiListeners:
 
     async def open_internal(self, sock: socket.socket) -> None:
         """Start the internal listener on a bound socket, which stays open at the end."""
+        self.write_token(sock)
+        api, most = self._api.internal(self._host), descriptors.auxiliary()
+        self._internal = await serve_on(api, sock, self._waits, most)
+
+    def write_token(self, sock: socket.socket) -> None:
+        """Write the operator's token file for the internal listener on this socket."""
         own = self._own_folder()
         folders = [own] if self._state is None else [self._state, own]
         self._operator.write(folders, authority_of(*sock.getsockname()[:2]))
-        api, most = self._api.internal(self._host), descriptors.auxiliary()
-        self._internal = await serve_on(api, sock, self._waits, most)
 
     def configure(self, waits: DeadlinesConfig) -> None:
         """Change the timeouts."""

@@ -42,7 +42,7 @@ from smartgw.routing.table import (
     RoutingTable,
 )
 from smartgw.routing.trial import Trial
-from smartgw.routing.tunnels import TUNNEL, TunnelPlace
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TUNNEL, TunnelPlace
 from smartgw.rules.document import OtherUrls
 from smartgw.state.desired import Desired
 from smartgw.state.vault import make_vault
@@ -471,6 +471,10 @@ class LocalDataPlane:
         self._places = places
         if self._tunnels is not None:
             self._tunnels.follow(places)
+
+    def expect_tunnels(self) -> None:
+        """Let requests wait longer for each host's first tunnel, because a handover begins."""
+        self.pools.tunnels_due = self.pools.loop.time() + HANDOVER_SECONDS
 
     def publish_apps(self) -> None:
         """Activate all updates from `take_apps`."""

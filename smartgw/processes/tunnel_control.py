@@ -10,6 +10,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, NamedTuple, Protocol, cast
 
@@ -27,6 +28,7 @@ from smartgw.processes.key_rotation import HostPins, PinState, pin_state
 from smartgw.processes.verifier import HostVerifier
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.tunnels import (
+    HANDOVER_SECONDS,
     RETURN_SECONDS,
     AdmittedTunnel,
     AskedOpening,
@@ -171,6 +173,9 @@ class HostTunnels:
         self._run: asyncio.Task[None] | None = None
         self._began = self._complete_at = math.inf
         self._succeeds = False
+        self._successors: Sequence[TunnelPlace] = ()
+        self._successors_until = 0.0
+        self._inherited: dict[str, Enrolment] = {}
         self._note = RateLimitedLogger(REPORT_SECONDS, _log)
 
     def start(self) -> None:
@@ -200,7 +205,8 @@ class HostTunnels:
 
     def waits(self) -> Sequence[str]:
         """Return why a gateway that has just started waits for hosts, if it does."""
-        if time.monotonic() >= self._began + START_SECONDS:
+        # After a handover requests wait for the hosts, so load balancers need not move traffic.
+        if self._succeeds or time.monotonic() >= self._began + START_SECONDS:
             return ()
         here, wanted = min(self._counts().values(), default=0), self._expected()
         if here >= wanted:
@@ -292,10 +298,15 @@ class HostTunnels:
         told: list[object] = []
         left = _MAX_APPS
         for one in self.hosts.known():
-            left -= len(one.description.apps)
+            record = self.hosts.record(one.host_id)
+            # Only the apps that the host was granted: the next generation may rely on this list.
+            if record is None or not record.apps:
+                continue
+            description = replace(one.description, apps=record.apps)
+            left -= len(description.apps)
             if left < 0:
                 break
-            told.append([one.host_id, one.boot, description_members(one.description)])
+            told.append([one.host_id, one.boot, description_members(description)])
         return told
 
     def expect(self, known: Sequence[object]) -> None:
@@ -303,9 +314,25 @@ class HostTunnels:
         now, self._succeeds = time.monotonic(), True
         for host_id, boot, members in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
             host = KnownHost(host_id, boot, read_description(members))
-            self.hosts.expect(host, self._grant_of(host_id, host.description.key), now)
+            key = host.description.key
+            grant = self._grant_of(host_id, key)
+            if grant in _UNLISTED and self._verifier.is_set:
+                # The verifier is asked when the host dials. Until then its requests only wait.
+                cluster = self._gateway.settings.cluster
+                grant = Enrolment(host_id, key, cluster, host.description.apps)
+                self._inherited[host_id] = grant
+            self.hosts.expect(host, grant, now, HANDOVER_SECONDS)
         if known:
             self._look()
+
+    def hand_over(self, successors: Sequence[TunnelPlace]) -> None:
+        """Tell the hosts to dial the processes of the next generation.
+
+        A host dials a newly named process at once, even while it backs off from another one.
+        """
+        self._successors = successors
+        self._successors_until = time.monotonic() + HANDOVER_SECONDS
+        self._tell()
 
     def _look(self) -> None:
         """Tell what has changed, now and from now on."""
@@ -514,7 +541,8 @@ class HostTunnels:
     def _grant_of(self, host_id: str, key: PublicKey) -> Grant:
         grant = self._pool.grant(host_id, key, time.monotonic(), time.time())
         if grant in _UNLISTED:
-            return self._verifier.enrolment(host_id) or grant
+            inherited = self._inherited.get(host_id) if self.hosts.is_expected(host_id) else None
+            return self._verifier.enrolment(host_id) or inherited or grant
         return grant
 
     # ---- what follows ----
@@ -542,7 +570,9 @@ class HostTunnels:
     def _tell(self) -> None:
         gateway, own = self._gateway, self._gateway.own_places
         others = (TunnelPlace(*one) for report in gateway.siblings for one in report.places)
-        places = (*own, *others, *gateway.unknown_places)
+        # Later they may be gone again, and hosts would keep looking for them.
+        successors = self._successors if time.monotonic() < self._successors_until else ()
+        places = (*own, *successors, *others, *gateway.unknown_places)
         if places != self._places:
             self._places = places
             gateway.tell_places(places)

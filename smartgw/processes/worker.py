@@ -152,6 +152,8 @@ class Worker:
                 if self._accepting is not None:
                     await self._accepting
                 await data_plane.order(message["step"])
+            case "expect_tunnels":
+                data_plane.expect_tunnels()
             case "places":
                 data_plane.tell_places(message["places"])
             case "explain":

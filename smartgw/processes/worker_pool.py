@@ -164,6 +164,11 @@ class WorkerPool:
         for slot in self.slots:
             slot.send({"type": "places", "places": places})
 
+    def expect_tunnels(self) -> None:
+        """See `LocalDataPlane.expect_tunnels`."""
+        for slot in self.slots:
+            slot.send({"type": "expect_tunnels"})
+
     def follow_clusters(self, view: ClusterView) -> None:
         """Send the clusters for new requests."""
         self._setup.view = view

@@ -12,6 +12,9 @@ TUNNEL: Final = "tunnel"
 """The address of hosts that dial the gateway. Nobody can dial it."""
 RETURN_SECONDS: Final = 2.0
 """Time for which requests wait for a host without tunnels, before it counts as unhealthy."""
+HANDOVER_SECONDS: Final = 15.0
+"""Time for which requests wait after a handover for the previous generation's tunnel hosts. A host
+has to find every worker of the new generation, which can take many dials."""
 
 
 class TunnelEnd(StrEnum):

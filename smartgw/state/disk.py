@@ -20,6 +20,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from smartgw.bundles.bundle import BUNDLE, HighestSeen
 from smartgw.bundles.signed import COUNTS, FileFault, SnapshotRefused
+from smartgw.state import predecessor
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
@@ -471,11 +472,13 @@ class SnapshotWriter(ABC, Generic[T]):
     async def _write(self) -> None:
         self._dirty = False
         began, wall = time.monotonic(), self._wall()
+        taking_over = predecessor.holds_locks()
         try:
             await asyncio.to_thread(self._in_thread, self.make(), wall)
         except (OSError, KeyFileError) as error:
             self._dirty = True
-            self._failed(error)
+            if not (taking_over and isinstance(error, BlockingIOError)):
+                self._failed(error)
         except Exception as error:
             self._dirty = True
             self.fault = "internal error"
@@ -520,10 +523,11 @@ class BundleWriter(SnapshotWriter[T]):
     async def on_disk(self) -> None:
         """Wait until the present state is on disk. Raises OSError."""
         while self._whole() and not self._stopped:
+            patient = predecessor.holds_locks() or time.monotonic() <= self._patient_until
             try:
                 return await asyncio.to_thread(self._in_thread, self.keep, self._wall())
             except (OSError, KeyFileError) as error:
-                if not isinstance(error, BlockingIOError) or time.monotonic() > self._patient_until:
+                if not (patient and isinstance(error, BlockingIOError)):
                     self.mark_dirty()
                     self._failed(error)
                     raise OSError(self.fault) from None

@@ -187,11 +187,14 @@ class LastGood(SnapshotWriter[Contents]):
             return "snapshot: none yet"
         return "snapshot: no host of it has proven itself"
 
-    def faults(self) -> Iterator[PartFault]:
-        """Yield what is wrong now."""
+    def outage_faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the hosts are still those from the file."""
         if self.restored is not None and not self._whole():
             age = max(0.0, self._wall() - self.restored.time)
             yield PartFault(ProblemId.HOSTS_RESTORED, {"age": round(age)})
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
         if self.fault:
             yield PartFault(ProblemId.DISK_FULL, {"why": f"the hosts {self.fault}"})
 

@@ -14,6 +14,7 @@ from collections import deque
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.state import predecessor
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.registry import event_log
 from smartgw_hosts.registry.event_log import Input
@@ -95,10 +96,14 @@ class Recording:
         while True:
             self._wake.wait(FLUSH)
             ending = self._ending
+            taking_over = predecessor.holds_locks()
             try:
                 self._write_out()
             except OSError as error:
-                self._failed(error.strerror or str(error))
+                if taking_over and isinstance(error, BlockingIOError):
+                    self._restart(FLUSH)
+                else:
+                    self._failed(error.strerror or str(error))
             except Exception as error:
                 self._failed(f"internal error: {type(error).__name__}")
                 self._log(logging.ERROR, "internal", "recording: failed", error=error)
@@ -196,9 +201,12 @@ class Recording:
     def _failed(self, reason: str) -> None:
         self.fault = f"{self.path} cannot be written ({reason})"
         self._log(logging.ERROR, reason, f"recording: {self.fault}; it begins anew when it can")
+        self._restart(RETRY)
+
+    def _restart(self, delay: float) -> None:
         self._close()
         self._queue.clear()
-        self._begin_at = time.monotonic() + RETRY
+        self._begin_at = time.monotonic() + delay
         self._begin = "lost"
 
     def _close(self) -> None:

@@ -84,6 +84,11 @@ class DiscoveryState:
         """Return what is missing for a start without the bus; nothing if that is off."""
         return () if self._last_good is None else (self._last_good.missing(),)
 
+    def outage_faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong only while NATS is unreachable."""
+        if self._last_good is not None:
+            yield from self._last_good.outage_faults()
+
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
         if self._last_good is not None:

@@ -36,6 +36,7 @@ class _Host:
     record: HostRecord
     tunnels: dict[TunnelId, Tunnel] = field(default_factory=dict)
     lost_at: float = 0.0
+    expected_until: float = 0.0
     last_end: str = ""
     grant: Grant | None = None
 
@@ -92,18 +93,28 @@ class TunnelledHosts:
         return "" if host is None else host.last_end
 
     def known(self) -> list[KnownHost]:
-        """Return the hosts that have tunnels, for the next generation of the gateway."""
-        openings = (self._hosts[host_id].opening for host_id in self.boots)
+        """Return the hosts that have tunnels or are expected, for the next generation."""
+        hosts = self._hosts.values()
+        openings = (host.opening for host in hosts if host.tunnels or host.expected_until)
         return [KnownHost(one.claims.host_id, one.claims.boot, one.description) for one in openings]
 
-    def expect(self, known: KnownHost, grant: Grant, now: float) -> None:
-        """Add a host that had tunnels to the generation before, and will dial this one."""
+    def expect(self, known: KnownHost, grant: Grant, now: float, timeout: float) -> None:
+        """Add a host that had tunnels to the previous generation.
+
+        It counts as healthy for `timeout` seconds, within which it should dial this one.
+        """
         host_id, boot, said = known.host_id, known.boot, known.description
         claims = Message(MessageKind.ANNOUNCE, host_id, boot, 0, 0, said)
         opening = TunnelOpening(claims, said, "", "", None, None, b"", b"")
         host = self._host(opening, now)
         host.lost_at = now
+        host.expected_until = now + timeout
         self._judge(host, grant, now)
+
+    def is_expected(self, host_id: str) -> bool:
+        """Return whether a host of the previous generation still has time for its first tunnel."""
+        host = self._hosts.get(host_id)
+        return host is not None and host.expected_until > 0
 
     def _host(self, opening: TunnelOpening, now: float) -> _Host:
         """Return the host of an opening. It is new at the first one."""
@@ -125,6 +136,7 @@ class TunnelledHosts:
         other = not host.tunnels and claims.boot != before.boot
         if other or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
             host.opening = opening
+        host.expected_until = 0.0
         host.tunnels[tunnel] = Tunnel(claims.host_id, now)
         self._tunnels[tunnel] = claims.host_id
         self.boots[claims.host_id] = host.opening.claims.boot
@@ -185,11 +197,13 @@ class TunnelledHosts:
     def look(self, grant_of: GrantOf, now: float) -> None:
         """Apply changed enrolments and the time that has passed. Call it every half second."""
         for host_id, host in list(self._hosts.items()):
+            if now >= host.expected_until:
+                host.expected_until = 0.0
             grant = grant_of(host_id, host.record.key)
             if not host.tunnels or grant is not host.grant:
                 # Time alone changes no host with tunnels, and there may be thousands.
                 self._judge(host, grant, now)
-            if not host.tunnels and now >= host.lost_at + self._kept:
+            if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._kept:
                 del self._hosts[host_id]
                 self._changed[host_id] = None
 
@@ -209,7 +223,7 @@ class TunnelledHosts:
         apps, refused = divide(said.apps, grant)
         if isinstance(grant, MessageFault):
             reason = str(grant)
-        elif not host.tunnels and now >= host.lost_at + self._patience:
+        elif not (host.tunnels or host.expected_until) and now >= host.lost_at + self._patience:
             in_order = host.last_end == "drained"
             reason = "left" if in_order else "tunnels_lost"
             detail = "" if in_order else "the host's log says why it does not come back"

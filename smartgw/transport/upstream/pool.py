@@ -668,6 +668,8 @@ class Pools:
         self.most = 0
         """Connections to hosts and peers that may be open at once, all together."""
         self.dialling = 0
+        self.tunnels_due = 0.0
+        """Loop time until which requests wait for a host's first tunnel after a handover."""
         self.windows = Windows()
         """Limits the growth of flow control windows for hosts that speak HTTP/2."""
         self.questions = TokenBucket(RATE, BURST)

@@ -29,7 +29,7 @@ class TunnelPool(HostPool):
         self.tunnelled = True
         self._tunnels: dict[TunnelClient, None] = {}
         self._until = 0.0
-        self._await_return()
+        self._await_return(pools.tunnels_due)
 
     # ---- requests ----
 
@@ -113,10 +113,10 @@ class TunnelPool(HostPool):
         if not self.fault and not any(tunnel.takes_requests for tunnel in self._tunnels):
             self._await_return()
 
-    def _await_return(self) -> None:
+    def _await_return(self, at_least_until: float = 0.0) -> None:
         self.suspect, self.fault = True, _AWAY
         loop = self.pools.loop
-        self._until = loop.time() + RETURN_SECONDS
+        self._until = max(loop.time() + RETURN_SECONDS, at_least_until)
         loop.call_at(self._until, self._give_up)
 
     def _give_up(self) -> None:

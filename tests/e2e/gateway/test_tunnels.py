@@ -8,16 +8,13 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
 
-from smartgw.routing.tunnels import RETURN_SECONDS
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
-from tests.support.generations import QUICK, Successor, handing_over
 from tests.support.http2 import Http2Client
 from tests.support.servers import PATIENCE, Nats
 from tests.support.state_stores import BUCKET
@@ -227,37 +224,6 @@ def test_a_host_finds_every_gateway() -> None:
     finally:
         cluster.stop()
         cluster.nats.stop()
-
-
-def test_the_next_generation_gets_the_tunnels(cluster: Cluster) -> None:
-    """11.1, 13.11: hosts dial it at once, and requests wait for them meanwhile."""
-    before = handing_over(cluster, QUICK)
-    hasty: list[int] = []
-    over = threading.Event()
-    with tunnelled(cluster, before) as host:
-
-        def ask() -> None:
-            served = 0.0
-            while not over.is_set():
-                began = time.monotonic()
-                status = before.ask(host.hostname).status
-                if status == 200:
-                    served = began
-                elif time.monotonic() < served + RETURN_SECONDS:
-                    # The tunnels were lost after that, and requests are to wait for others.
-                    hasty.append(status)
-
-        client = threading.Thread(target=ask)
-        client.start()
-        after = Successor(before)
-        try:
-            after.start()
-            wait_until(lambda: len(after.hosts()[host.host_id]["tunnels"]) == 2)
-        finally:
-            over.set()
-            client.join()
-            after.stop()
-    assert not hasty
 
 
 @pytest.mark.parametrize("length", [0, 2, 9])

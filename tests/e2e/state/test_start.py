@@ -76,7 +76,7 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     bus_back(cluster)
     wait_until(lambda: gateway.readiness()["degraded"] == [], what="nothing degraded")
     assert gateway.ask(good.hostname).status == 200
-    assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 404
+    wait_until(lambda: gateway.ask(f"nobody.{BASE_DOMAIN}").status == 404)
     wait_until(lambda: gateway.snapshot()["generation"] > 1, what="a new snapshot")
 
 

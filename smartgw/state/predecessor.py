@@ -1,0 +1,26 @@
+"""Tells the writers of state files that the previous generation still holds their locks.
+
+Until a handover is complete, a locked file is expected and is not an error (contract 11.1). At any
+other time it means that two gateways were given the same files.
+"""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+
+_running = threading.Event()
+
+
+@contextlib.contextmanager
+def running() -> Iterator[None]:
+    """Mark the time during which this process takes over from the previous generation."""
+    _running.set()
+    try:
+        yield
+    finally:
+        _running.clear()
+
+
+def holds_locks() -> bool:
+    """Return whether a locked file is expected now. Call it before trying to take the lock."""
+    return _running.is_set()

@@ -1,0 +1,358 @@
+"""Upgrades by handover: crashes, tunnel hosts, reports and false alarms (contract 11.1)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.problems.report import GatewayReport, decode, subject_of
+from smartgw.routing.tunnels import RETURN_SECONDS
+from smartgw_hosts.tunnel.dial import GatewayDialler
+from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.generations import Successor, clean, end, exit_code, handing_over
+from tests.support.raw_http import Downstream
+from tests.support.servers import PATIENCE, Nats, free_port
+from tests.support.tunnel_hosts import DiallingHost, tunnelled
+from tests.support.upstreams import Connection, Request, Upstream, each, serve
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    nats = Nats(jetstream=True).start()
+    made = Cluster(nats=nats, enrolled=20)
+    try:
+        yield made
+    finally:
+        made.stop()
+        nats.stop()
+
+
+@pytest.fixture
+def generations(cluster: Cluster) -> Iterator[list[Gateway]]:
+    """The gateways of a test. None of them may log a traceback."""
+    started: list[Gateway] = []
+    try:
+        yield started
+        assert [one.log() for one in started if "Traceback" in one.log()] == []
+    finally:
+        clean(*reversed(started))
+
+
+class Crashing(Successor):
+    """A generation that kills itself at a step of a handover."""
+
+    def command(self) -> list[str]:
+        arguments = [str(self.folder / "crash-at"), "serve", "--config", str(self.config)]
+        return [sys.executable, "-m", "tests.support.crashing_gateway", *arguments]
+
+    def crash_at(self, step: str) -> None:
+        (self.folder / "crash-at").write_text(step)
+
+    def ready(self) -> bool:
+        return "serving on" in self.log() and Gateway.ready(self)
+
+
+class Restarted(Successor):
+    """A generation that starts whether or not another one hands over."""
+
+    def ready(self) -> bool:
+        return "serving on" in self.log() and Gateway.ready(self)
+
+
+def stream_or_reply(connection: Connection, request: Request) -> None:
+    if request.raw_target != b"/stream":
+        connection.reply()
+        return
+    connection.send(
+        b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n"
+        b"Transfer-Encoding: chunked\r\n\r\n2\r\n:\n\r\n"
+    )
+    connection.ended(4 * PATIENCE)
+
+
+def open_stream(gateway: Gateway, hostname: str) -> Downstream:
+    """Open an event stream, which keeps a generation alive after it has handed over."""
+    client = gateway.downstream()
+    client.send(f"GET /stream HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+    assert client.head().status == 200
+    return client
+
+
+def set_workers(gateway: Gateway, count: int) -> None:
+    """Change the number of workers for the next generation."""
+    text = re.sub(r"workers = \d+", f"workers = {count}", gateway.config.read_text())
+    gateway.config.write_text(text)
+
+
+def test_a_gateway_starts_while_earlier_generations_drain(
+    cluster: Cluster, generations: list[Gateway], tmp_path: Path
+) -> None:
+    """11.1: a draining process blocks no address, whether its successor crashed or was stopped."""
+    changes = {
+        "processes": {"unready_wait": 0},
+        "state": {"dir": str(tmp_path / "state")},
+        "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
+    }
+    first = handing_over(cluster, changes)
+    early, crashed = Crashing(first), Successor(first)
+    stopped, last = Restarted(first), Restarted(first)
+    generations += [first, early, crashed, stopped, last]
+    host = cluster.host(each(stream_or_reply))
+    wait_until(lambda: first.ask(host.hostname).status == 200)
+
+    token = tmp_path / "state" / "operator.json"
+    before = token.read_text()
+    early.crash_at("before take")
+    early.spawn()
+    wait_until(lambda: "going on" in first.log())
+    assert token.read_text() == before, "commands on this machine still reach the gateway"
+
+    with open_stream(first, host.hostname):
+        crashed.start()
+        crashed.kill()
+        stopped.start()
+        wait_until(lambda: stopped.ask(host.hostname).status == 200)
+        assert first.running
+    with open_stream(stopped, host.hostname):
+        stopped.signal(signal.SIGTERM)
+        wait_until(lambda: "the listening sockets are let go" in stopped.log())
+        last.start()
+        assert last.ask(host.hostname).status == 200
+        assert stopped.running
+    assert exit_code(stopped) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+def test_either_process_is_killed_at_each_step(
+    cluster: Cluster, generations: list[Gateway], tmp_path: Path, workers: int
+) -> None:
+    """11.1: after each crash, a gateway serves or can be started, and hands over again."""
+    changes = {
+        "processes": {"unready_wait": 0, "workers": workers},
+        "state": {"dir": str(tmp_path / "state")},
+        "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
+    }
+    first = handing_over(cluster, changes)
+    generations.append(first)
+    host = cluster.host(each(stream_or_reply))
+
+    def generation() -> Crashing:
+        made = Crashing(first)
+        generations.append(made)
+        return made
+
+    def serves(gateway: Gateway) -> bool:
+        return all(gateway.ask(one.hostname).status == 200 for one in (host, tunnel_host))
+
+    with tunnelled(cluster, first) as tunnel_host:
+        current = generation().start()
+        for step in NEW_STEPS:
+            with open_stream(current, host.hostname):
+                victim = generation()
+                victim.crash_at(step)
+                victim.spawn()
+                assert exit_code(victim) == -signal.SIGKILL, step
+                if NEW_STEPS.index(step) <= NEW_STEPS.index("before take"):
+                    assert serves(current), step
+                current = generation().start()
+                wait_until(lambda gateway=current: serves(gateway), what=step)  # type: ignore[misc]
+        for step in OLD_STEPS:
+            victim = current
+            victim.crash_at(step)
+            current = generation().start()
+            assert exit_code(victim) == -signal.SIGKILL, step
+            wait_until(lambda gateway=current: serves(gateway), what=step)  # type: ignore[misc]
+
+
+def test_requests_wait_for_slow_tunnel_hosts(
+    cluster: Cluster, generations: list[Gateway], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.11: this includes a host that the verifier admitted, and one that joined late."""
+
+    def confirm(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.reply(b'{"apps": ["pods"]}')
+
+    verifier = Upstream(each(confirm))
+    changes = {"processes": {"workers": 1}, "tunnels": {"verifier": verifier.address}}
+    before = handing_over(cluster, changes)
+    after = Successor(before)
+    generations += [before, after]
+    set_workers(before, 2)
+    may_dial = threading.Event()
+    connect = GatewayDialler.connect
+
+    async def delayed_connect(*args: Any) -> Any:
+        while not may_dial.is_set():  # noqa: ASYNC110 - each host has its own event loop
+            await asyncio.sleep(0.05)
+        return await connect(*args)
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(verifier.close)
+        verified = tunnelled(cluster, before, app="pods", host_id="pod-1", token="secret")
+        hosts = [stack.enter_context(verified)]
+        after.spawn()
+        wait_until(lambda: "the next generation is starting" in before.log())
+        after.freeze()
+        hosts.append(stack.enter_context(tunnelled(cluster, before)))
+        monkeypatch.setattr(GatewayDialler, "connect", delayed_connect)
+        after.thaw()
+        wait_until(lambda: "took over" in after.log())
+        clients = stack.enter_context(ThreadPoolExecutor(8))
+        stack.callback(may_dial.set)
+        answers = [clients.submit(after.ask, host.hostname, "/", "POST") for host in hosts * 4]
+        assert after.internal("/readyz")[0] == 200
+        time.sleep(RETURN_SECONDS + 1)  # longer than requests wait for a host that is lost
+        may_dial.set()
+        assert [answer.result().status for answer in answers] == [200] * 8
+
+
+@contextlib.contextmanager
+def reports_of(gateway: Gateway) -> Iterator[list[GatewayReport]]:
+    """Collect the reports that are published under a gateway's name."""
+    subject = subject_of(gateway.cluster.cluster_id, f"gateway-{gateway.port}")
+    reports: list[GatewayReport] = []
+    with (
+        socket.create_connection(("127.0.0.1", gateway.cluster.nats.port)) as sock,
+        sock.makefile("rb") as lines,
+    ):
+        sock.sendall(b'CONNECT {"verbose":false}\r\nSUB %b 1\r\nPING\r\n' % subject.encode())
+        while lines.readline() != b"PONG\r\n":
+            pass
+
+        def collect() -> None:
+            for line in lines:
+                if line.startswith(b"MSG"):
+                    report = decode(lines.read(int(line.split()[-1])), subject, ())
+                    if report is not None:
+                        reports.append(report)
+
+        collector = threading.Thread(target=collect)
+        collector.start()
+        try:
+            yield reports
+        finally:
+            sock.shutdown(socket.SHUT_RDWR)
+            collector.join()
+
+
+def test_a_handover_raises_no_alarm_and_one_generation_reports(
+    cluster: Cluster, generations: list[Gateway], tmp_path: Path
+) -> None:
+    """11.1: the old generation's file locks are expected, and reports never alternate."""
+    state = tmp_path / "state"
+    changes = {"state": {"dir": str(state)}, "discovery": {"record": str(tmp_path / "recording")}}
+    before = handing_over(cluster, changes)
+    after = Successor(before)
+    generations += [before, after]
+    host = cluster.host(each(stream_or_reply))
+    wait_until(lambda: before.ask(host.hostname).status == 200)
+    wait_until(lambda: (state / "snapshot").exists() and (state / "desired").exists())
+    # The new generation listens for a whole heartbeat, and meanwhile tries to write its files.
+    text = before.config.read_text()
+    before.config.write_text(text.replace("heartbeat = 0.25", "heartbeat = 3.0"))
+
+    with reports_of(before) as reports:
+        with open_stream(before, host.hostname):
+            after.start()
+        assert exit_code(before) == 0
+        wait_until(lambda: reports)
+        assert end(after, signal.SIGINT) == 0
+        wait_until(lambda: reports[-1].leaving)
+
+    *running, _ = reports
+    assert {(report.mode, report.leaving) for report in running} == {("live", False)}
+    places = [report.places for report in running]
+    assert places == sorted(places, key=lambda one: one == places[-1])
+    for alarm in ("disk_full", "hosts_restored", "another process writes"):
+        assert alarm not in after.log()
+
+
+@contextlib.contextmanager
+def load(gateway: Gateway, hostnames: Sequence[str], pause: float) -> Iterator[Counter[str]]:
+    """Send reads and writes to each hostname on new connections, and count the outcomes."""
+    outcomes = Counter[str]()
+    lock = threading.Lock()
+    over = threading.Event()
+
+    def send(hostname: str, method: str) -> None:
+        while not over.wait(pause):
+            try:
+                answer = gateway.ask(hostname, "/", method)
+                outcome = hostname if answer.status == 200 else f"{hostname} {answer.body!r}"
+            except Exception as error:
+                outcome = f"{hostname} {error!r}"
+            with lock:
+                outcomes[outcome] += 1
+
+    clients = [
+        threading.Thread(target=send, args=(hostname, method))
+        for hostname in hostnames
+        for method in ("GET", "POST")
+    ]
+    for client in clients:
+        client.start()
+    try:
+        yield outcomes
+    finally:
+        over.set()
+        for client in clients:
+            client.join()
+
+
+@pytest.mark.parametrize(
+    ("workers", "siblings", "pause"),
+    [
+        pytest.param([2, 1], 0, 0.05, id="2 handovers"),
+        pytest.param([1, 2, 4, 2, 1] * 4, 1, 0.01, id="20 handovers", marks=pytest.mark.slow),
+    ],
+)
+def test_handovers_under_load_lose_no_request(
+    cluster: Cluster,
+    generations: list[Gateway],
+    tmp_path: Path,
+    workers: list[int],
+    siblings: int,
+    pause: float,
+) -> None:
+    """11.1, 13.11: with a sidecar app and a tunnel app, and with one or several workers."""
+    changes = {"processes": {"workers": 1}, "state": {"dir": str(tmp_path / "state")}}
+    first = handing_over(cluster, changes)
+    generations.append(first)
+    others = [Gateway(cluster).start() for _ in range(siblings)]
+    generations += others
+    first_url, *other_urls = (f"http://127.0.0.1:{one.port}" for one in (first, *others))
+    options = [word for url in other_urls for word in ("--tunnel", url)]
+    app = Upstream(serve)
+    sidecar_app = cluster.new_app("sidecar")
+    sidecar = Sidecar(cluster, cluster.new_host_id(), [sidecar_app], app.port, raw=False)
+    tunnel_app = cluster.new_app("tunnel")
+    tunnel = DiallingHost(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
+    hostnames = [f"{sidecar_app}.{BASE_DOMAIN}", tunnel.hostname]
+    with contextlib.closing(app), sidecar, tunnel:
+        wait_until(lambda: all(first.ask(hostname).status == 200 for hostname in hostnames))
+        with load(first, hostnames, pause) as outcomes:
+            for count in workers:
+                set_workers(first, count)
+                generations.append(Successor(first))
+                generations[-1].start()
+            served = outcomes.copy()
+            wait_until(lambda: all(outcomes[name] >= served[name] + 10 for name in hostnames))
+    print(dict(outcomes))
+    assert set(outcomes) == set(hostnames)
+    assert not any("disk_full" in one.log() for one in generations)
