@@ -6,6 +6,7 @@ With one worker, this process carries the traffic itself. With several, it contr
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import secrets
@@ -78,6 +79,8 @@ if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
 
 _SETTLE_MARGIN = 1.0
+_BIND_SECONDS = 5.0
+"""Time for the workers of a generation that was just killed to exit and free its addresses."""
 _REFUSE_AFTER = 0.5
 _RETURN_SECONDS = 15.0
 _log = logging.getLogger(__name__)
@@ -152,10 +155,8 @@ class SmartGateway:
         """
         settings = self.settings
         path = settings.processes.handover
-        taking = None if path is None else await handover.ask(path)
+        self._listeners, taking = await self._open_listeners()
         try:
-            handed = () if taking is None else taking.listeners
-            self._listeners = acquire(settings, self._activated, handed)
             if taking is not None:
                 with predecessor.running():
                     await self._take_over(taking, self._listeners)
@@ -174,6 +175,24 @@ class SmartGateway:
             self._offer.open(needed=taking is None)
         if taking is not None:
             _log.info("took over from the generation before")
+
+    async def _open_listeners(self) -> tuple[Listeners, handover.Taking | None]:
+        """Get the listening sockets from the running gateway, or bind them. Raises OSError."""
+        path = self.settings.processes.handover
+        deadline = time.monotonic() + _BIND_SECONDS
+        while True:
+            taking = None if path is None else await handover.ask(path)
+            try:
+                handed = () if taking is None else taking.listeners
+                return acquire(self.settings, self._activated, handed), taking
+            except OSError as error:
+                if taking is not None:
+                    taking.close()
+                    raise
+                may_retry = path is not None and not self._activated and time.monotonic() < deadline
+                if error.errno != errno.EADDRINUSE or not may_retry:
+                    raise
+            await asyncio.sleep(0.1)
 
     async def _take_over(self, taking: handover.Taking, listeners: Listeners) -> None:
         """Start beside the running gateway, and replace it when this one can serve its hosts."""
