@@ -2,6 +2,9 @@
 #
 #   cd infra/docker
 #   mkdir -p secrets && echo "HOST_UID=$(id -u)" > .env
+#   echo "GATEWAY_NKEY=$(../../run python "$PWD/../nats/nkey.py" "$PWD/secrets/gw-1.nkey")" >> .env
+#   echo "SHOP_NKEY=$(../../run python "$PWD/../nats/nkey.py" "$PWD/secrets/shop-1.nkey")" >> .env
+#   sudo chown 10001 secrets/gw-1.nkey      # the gateway's user in the image
 #   docker compose build
 #   docker compose run --rm --no-deps shop \
 #     keygen /secrets/shop-1.seed --host shop-1 --app shop --cluster eu-1
@@ -11,8 +14,7 @@
 #
 # Not run where this was written: there was no Docker engine. Checked there (tests/e2e/project/test_infra.py):
 # that `smartgw` accepts the commands and the gateway's settings, and that the files exist which
-# are named; and once, by hand, that a YAML parser reads it. The bus has no accounts here
-# because nobody else is on its network; infra/nats/nats.conf shows how it is closed.
+# are named; and once, by hand, that a YAML parser reads it.
 name: smartgw-eu-1
 
 x-smartgw: &smartgw
@@ -31,10 +33,12 @@ x-smartgw: &smartgw
 services:
   bus:
     image: nats:2
-    # JetStream keeps what the platform decides.
-    command: ["--max_payload", "65536", "--jetstream", "--store_dir", "/data"]
+    command: ["--config", "/etc/nats/smartgw.conf"]
+    environment:
+      GATEWAY_NKEY: ${GATEWAY_NKEY:?}
+      SHOP_NKEY: ${SHOP_NKEY:?}
     restart: on-failure
-    volumes: [bus:/data]
+    volumes: ["bus:/data", "./nats.conf:/etc/nats/smartgw.conf:ro"]
     networks: [cluster]
 
   counters:
@@ -54,6 +58,7 @@ services:
       SMARTGW_BASE_DOMAINS: smart-app.example
       SMARTGW_HOST_NETWORKS: 172.30.0.0/24
       SMARTGW_BUS__SERVERS: nats://bus:4222
+      SMARTGW_BUS__NKEY_SEED_FILE: /secrets/gw-1.nkey
       SMARTGW_STORE__SERVERS: valkey://counters:6379
       SMARTGW_TRUST__FILE: /secrets/enrolment.toml
       SMARTGW_STATE__DIR: /var/lib/smartgw/state
@@ -88,6 +93,7 @@ services:
       - --id=shop-1
       - --key=/secrets/shop-1.seed
       - --bus=nats://bus:4222
+      - --bus-nkey=/secrets/shop-1.nkey
       - --json
     healthcheck: { disable: true }
     volumes: ["./secrets:/secrets"]

@@ -67,7 +67,7 @@ FILES = {"identity.seed"}
 # Programs of the system that pages may show.
 SYSTEM = {"curl", "sed", "sleep", "sudo", "touch", "python3", "nats-server", "kill", "uvicorn"}
 SYSTEM |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
-SYSTEM |= {"jupyter", "vite"}
+SYSTEM |= {"jupyter", "vite", "openssl", "for", "done"}
 
 
 def rows(text: str) -> list[list[str]]:

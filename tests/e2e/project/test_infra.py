@@ -18,6 +18,7 @@ from smartgw.config.load import load
 from smartgw.problems.problem import Severity
 from tests.e2e.drills import chart
 from tests.support.generate_docs import exposition
+from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
@@ -76,6 +77,7 @@ def composed(folder: Path) -> Settings:
     for name in ("secrets", "var/lib/smartgw"):
         (folder / name).mkdir(parents=True)
     (folder / "secrets/enrolment.toml").touch()
+    make_key(folder / "secrets/gw-1.nkey")
     return load(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
 
 
@@ -96,7 +98,7 @@ def test_the_composed_gateways_settings_are_accepted(tmp_path: Path) -> None:
     """11.5: the variables of compose.yaml are a configuration."""
     settings = composed(tmp_path)
     assert settings.cluster == "eu-1"
-    assert len(ENVIRONMENT) == 11
+    assert len(ENVIRONMENT) == 12
 
 
 def test_the_composed_commands_are_accepted() -> None:

@@ -43,4 +43,4 @@ async def test_the_private_attributes_exist() -> None:
         "_transport",
     }
     assert used <= vars(Client()).keys()
-    assert hasattr(TcpTransport(), "_io_writer")
+    assert hasattr(TcpTransport(), "_io_writer")  # type: ignore[no-untyped-call]

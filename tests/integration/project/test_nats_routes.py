@@ -1,0 +1,171 @@
+"""The NATS configurations that we ship keep strangers out when their instructions are followed."""
+
+import asyncio
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+import nats
+import pytest
+from nats.aio.msg import Msg
+
+from tests.support.gateway import wait_until
+from tests.support.nats_keys import make_key
+from tests.support.paths import REPO
+from tests.support.servers import PATIENCE, Nats, find_binary, free_port
+
+NAMES = ("bus-1", "bus-2", "bus-3")
+PASSWORD = "0123456789abcdef" * 4
+REPORT = "smartgw.eu-1.gateway.gw-1.report"
+
+
+def code_blocks(page: str, word: str) -> list[str]:
+    blocks = re.findall(r"^```\w*\n(.*?)^```", (REPO / page).read_text(), re.DOTALL | re.MULTILINE)
+    return [block for block in blocks if word in block]
+
+
+def make_certificates(folder: Path) -> Path:
+    """Run the documented commands, with `localhost` as every server's DNS name."""
+    find_binary("openssl")
+    (script,) = code_blocks("docs/operations.md", "route-ca.key")
+    script = script.replace("DNS:$name", "DNS:localhost")
+    subprocess.run(["sh", "-ec", script], cwd=folder, check=True, capture_output=True)
+    return folder
+
+
+def install(text: str, certificates: Path, name: str) -> str:
+    """Fill in a server's certificate paths and the password."""
+    text = text.replace("/etc/nats/route-ca", f"{certificates}/route-ca")
+    text = text.replace("/etc/nats/route", f"{certificates}/{name}")
+    return re.sub("(ROUTE|LEAF)_PASSWORD", PASSWORD, text)
+
+
+@dataclass(frozen=True)
+class Example:
+    """Three servers that run the example with its `cluster` block uncommented."""
+
+    servers: list[Nats]
+    route_ports: list[int]
+    leaf_port: int
+    certificates: Path
+    foreign_certificates: Path
+    seed: str
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
+    folder = make_certificates(tmp_path_factory.mktemp("routes"))
+    foreign = make_certificates(tmp_path_factory.mktemp("foreign"))
+    text = (REPO / "infra/nats/nats.conf").read_text()
+    block = re.search(r"^# cluster \{\n.*?^# \}\n", text, re.DOTALL | re.MULTILINE)
+    assert block is not None
+    text = text.replace(block[0], re.sub(r"(?m)^# ", "", block[0]))
+    text = re.sub(r"(?m)^listen:.*$", "", text)
+    text = re.sub(r"\bU[A-Z2-7]{55}\b", make_key(folder / "gateway.seed"), text, count=1)
+    ports = [free_port() for _ in NAMES]
+    leaf_port = free_port()
+    for name, port in zip(NAMES, ports, strict=True):
+        text = text.replace(f"{name}:6222", f"localhost:{port}")
+    with ExitStack() as stack:
+        servers = []
+        for name, port in zip(NAMES, ports, strict=True):
+            own = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("eu-1-bus-1", name)
+            own = own.replace("/var/lib/nats", str(folder / name))
+            if name == NAMES[0]:
+                origin = code_blocks("docs/state.md", "leafnodes")[0]
+                own += origin.replace("0.0.0.0:7422", f"127.0.0.1:{leaf_port}")
+            servers.append(stack.enter_context(Nats(install(own, folder, name))))
+        seed = (folder / "gateway.seed").read_text()
+        yield Example(servers, ports, leaf_port, folder, foreign, seed)
+
+
+async def deliver(sender: str, sender_seed: str | None, receiver: str, seed: str) -> None:
+    """Publish at one server until a subscriber at another receives the message."""
+    received = asyncio.Event()
+
+    async def receive(_: Msg) -> None:
+        received.set()
+
+    async with (
+        await nats.connect(sender, nkeys_seed_str=sender_seed) as publisher,
+        await nats.connect(receiver, nkeys_seed_str=seed) as subscriber,
+        asyncio.timeout(PATIENCE),
+    ):
+        await subscriber.subscribe(REPORT, cb=receive)
+        while not received.is_set():
+            await publisher.publish(REPORT, b"")
+            await asyncio.sleep(0.02)
+
+
+async def test_the_example_forms_a_cluster(example: Example) -> None:
+    first, *others = example.servers
+    for other in others:
+        await deliver(first.url, example.seed, other.url, example.seed)
+
+
+def leaf_config(example: Example) -> str:
+    remote = code_blocks("docs/state.md", "leafnodes")[1]
+    return remote.replace("bus-1:7422", f"localhost:{example.leaf_port}")
+
+
+async def test_the_documented_leaf_node_connects(example: Example) -> None:
+    async with Nats(install(leaf_config(example), example.certificates, "bus-2")) as leaf:
+        await deliver(leaf.url, None, example.servers[0].url, example.seed)
+
+
+@pytest.mark.parametrize("kind", ["route", "leaf"])
+@pytest.mark.parametrize("lacks", ["everything", "certificate", "password"])
+def test_a_stranger_is_refused(example: Example, kind: str, lacks: str) -> None:
+    """Each of the two credentials keeps a server out on its own."""
+    target = example.servers[0]
+    port = example.route_ports[0] if kind == "route" else example.leaf_port
+    own = example.foreign_certificates if lacks == "certificate" else example.certificates
+    password = PASSWORD if lacks == "certificate" else "guess"
+    url = f"nats://{kind}:{password}@localhost:{port}"
+    tls = (
+        f'tls {{ cert_file: "{own}/bus-2.pem", key_file: "{own}/bus-2.key", '
+        f'ca_file: "{example.certificates}/route-ca.pem" }}'
+    )
+    if lacks == "everything":
+        url = f"nats://localhost:{port}"
+        tls = ""
+    if kind == "route":
+        config = f'cluster {{ name: smartgw\nlisten: "127.0.0.1:-1"\nroutes: ["{url}"]\n{tls} }}'
+    else:
+        config = f'leafnodes {{ remotes: [{{ url: "{url}"\n{tls} }}] }}'
+    refusal = "authentication error" if lacks == "password" else "handshake error"
+    before = len(target.log())
+    with Nats(f"server_name: stranger\n{config}"):
+        wait_until(
+            lambda: refusal in target.log()[before:], what=lambda: target.log()[before:][-2000:]
+        )
+
+
+async def test_only_the_gateway_can_write_the_state_in_the_compose_example(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("GATEWAY", "SHOP"):
+        monkeypatch.setenv(f"{name}_NKEY", make_key(tmp_path / name))
+    gateway_seed = (tmp_path / "GATEWAY").read_text()
+    host_seed = (tmp_path / "SHOP").read_text()
+    text = (REPO / "infra/docker/nats.conf").read_text().replace("/data", str(tmp_path))
+    errors: asyncio.Queue[Exception] = asyncio.Queue()
+    async with Nats(re.sub(r"(?m)^listen:.*$", "", text)) as server, asyncio.timeout(PATIENCE):
+        async with (
+            await nats.connect(server.url, nkeys_seed_str=gateway_seed) as gateway,
+            await nats.connect(server.url, nkeys_seed_str=host_seed, error_cb=errors.put) as host,
+        ):
+            bucket = await gateway.jetstream().create_key_value(bucket="smartgw")
+            heard = await gateway.subscribe("smartgw.eu-1.host.*.*")
+            await bucket.put("enrolments.eu-1.shop-1", b"{}")
+            await host.publish("smartgw.eu-1.host.shop-1.announce", b"")
+            await heard.next_msg(PATIENCE)
+            await host.publish("$KV.smartgw.enrolments.eu-1.stranger", b"{}")
+            assert "permissions violation" in str(await errors.get()).lower()
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+        writer.write(b"CONNECT {}\r\nPING\r\n")
+        assert b"Authorization Violation" in await reader.read()
+        writer.close()
