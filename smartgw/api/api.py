@@ -136,7 +136,7 @@ class Api:
             *self._problems.bounds,
             *OverviewApi(gateway).bounds,
             *ChangesApi(gateway).bounds,
-            *ApplyApi(gateway, audit, deletions).bounds,
+            *ApplyApi(gateway, audit, deletions, zones).bounds,
             *self._gateways.bounds,
             *RolloutsApi(gateway, audit).bounds,
             *ProbesApi(gateway).bounds,

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import secrets
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final
@@ -42,7 +43,7 @@ from smartgw.domains.public_suffixes import is_public_suffix, registered
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.domain_records import TOKEN_BYTES, DomainClaim, domain_key
 from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable
-from smartgw.state.records import Record, RecordKind
+from smartgw.state.records import App, Record, RecordKind, app_key
 from smartgw_hosts.protocol.ids import check_app_id
 
 if TYPE_CHECKING:
@@ -196,7 +197,7 @@ class Domains:
                 if desired.holder(domain) == app_id and (before is None or not before.served):
                     raise _taken(f"{domain} is one of the app's hostnames, which need no proof")
                 await self._contest(watcher, before, mapped=wanted.mapped)
-                claim = self._asked(before, domain, app_id, mapped=wanted.mapped)
+                claim = requested_claim(before, domain, app_id, mapped=wanted.mapped)
                 if stored is not None and claim == before:
                     return Reply(self._json(desired, stored), 200, etag_of(stored))
                 after = await durable.write(claim, 0 if stored is None else stored.revision)
@@ -224,21 +225,14 @@ class Domains:
         check still finds the proof.
         """
         desired = durable.desired
-        old, new = desired.app(source), desired.app(app_id)
-        if old is None or new is None or old.tenant is None or old.tenant != new.tenant:
-            raise _taken(f"{source} and {app_id} are not apps of one tenant")
-        stored, own = (desired.stored(domain_key(domain, app)) for app in (source, app_id))
-        held = None if stored is None else stored.record
-        if stored is None or not isinstance(held, DomainClaim) or not held.served:
-            raise _taken(f"{source} has no domain {domain} that could move")
-        now = time.time()
-        pending = ClaimState.PENDING
-        claim = replace(held, app_id=app_id, mapped=True, state=pending, since=now, asked=now)
-        claimed = await durable.write(claim, 0 if own is None else own.revision)
-        after = life.release(held.life, now, app_deleted=True)
-        gone = replace(held, state=after.state, since=after.since, token=after.token)
+        claim, gone = moved_claims(desired, domain, source, app_id, {})
+        stored = desired.stored(domain_key(domain, source))
+        own = desired.stored(domain_key(domain, app_id))
+        assert stored is not None, "it is served"
+        pending = replace(claim, state=ClaimState.PENDING)
+        claimed = await durable.write(pending, 0 if own is None else own.revision)
         await durable.write(gone, stored.revision)
-        await durable.write(replace(claim, state=held.state), claimed.revision)
+        await durable.write(claim, claimed.revision)
         subject = {"app_id": app_id, "domain": domain}
         await self._audit.note(
             call.service, call.request_id, "domain.move", subject, {"app_id": source}, subject
@@ -255,16 +249,6 @@ class Domains:
                 f"another app has {claim.domain}, and its record is still in the DNS: remove the "
                 "records of smartgw there that are not this app's, and ask again"
             )
-
-    def _asked(
-        self, before: DomainClaim | None, domain: str, app_id: str, *, mapped: bool
-    ) -> DomainClaim:
-        now = time.time()
-        token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
-        after = life.ask(None if before is None else before.life, now, token, mapped=mapped)
-        if before is None or before.token != after.token or before.state in life.OVER:
-            return DomainClaim(domain, app_id, after.token, after.state, mapped, now, now)
-        return replace(before, state=after.state, mapped=after.mapped, since=after.since)
 
     async def _check(self, call: Call) -> Reply:
         app_id, domain = await self._subject(call)
@@ -299,8 +283,7 @@ class Domains:
             if stored is None or not isinstance(stored.record, DomainClaim):
                 raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
             claim = stored.record
-            after = life.release(claim.life, time.time())
-            gone = replace(claim, state=after.state, since=after.since)
+            gone = released_claim(claim)
             if gone == claim:
                 return Reply(None, 204)
             old = self._json(durable.desired, stored)
@@ -460,6 +443,46 @@ class Domains:
                 f"seen by {len(claim.looks)} cluster(s), and {need} must see it (domains.clusters)"
             )
         return ""
+
+
+def requested_claim(
+    before: DomainClaim | None, domain: str, app_id: str, *, mapped: bool, held: bool = False
+) -> DomainClaim:
+    """Return an app's claim after it has requested a domain. `held` is as in `life.ask`."""
+    now = time.time()
+    token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
+    after = life.ask(None if before is None else before.life, now, token, mapped=mapped, held=held)
+    if before is None or before.token != after.token or before.state in life.OVER:
+        return DomainClaim(domain, app_id, after.token, after.state, mapped, now, now)
+    return replace(before, state=after.state, mapped=after.mapped, since=after.since)
+
+
+def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
+    """Return a claim after its app has released it. `app_deleted` is as in `life.release`."""
+    after = life.release(claim.life, time.time(), app_deleted=app_deleted)
+    return replace(claim, state=after.state, since=after.since, token=after.token)
+
+
+def moved_claims(
+    desired: Desired, domain: str, source: str, app_id: str, written: Mapping[str, object]
+) -> tuple[DomainClaim, DomainClaim]:
+    """Return the claims of `app_id` and of `source` after a served domain has moved between them.
+
+    `written` has the other records of the same change, which may include the app `app_id`.
+
+    Raises:
+        ApiError: The apps belong to different tenants, or `source` does not serve the domain.
+    """
+    old = desired.app(source)
+    new = written.get(app_key(app_id), desired.app(app_id))
+    if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
+        raise _taken(f"{source} and {app_id} are not apps of one tenant")
+    held = desired.claim(domain, source)
+    if held is None or not held.served:
+        raise _taken(f"{source} has no domain {domain} that could move")
+    now = time.time()
+    claim = replace(held, app_id=app_id, mapped=True, since=now, asked=now)
+    return claim, released_claim(held, app_deleted=True)
 
 
 async def _read_suffixes() -> None:

@@ -330,7 +330,17 @@ class ZonesApi:
         return await self._edit(call, origin, changes, "zone.change", {})
 
     async def _delete(self, call: Call) -> Reply:
-        origin = origin_of(call)
+        force = is_set(call.query.force)
+        return await self.delete(call, origin_of(call), dry_run=is_dry(call), force=force)
+
+    def exists(self, origin: bytes) -> bool:
+        """Return whether a zone is stored."""
+        return self._writes.is_stored(origin)
+
+    async def delete(
+        self, call: Call, origin: bytes, *, dry_run: bool, force: bool = False
+    ) -> Reply:
+        """Delete a zone for an authorized caller. Raises ApiError."""
 
         def make(before: Version | None) -> Plan:
             if before is None and not self._writes.is_stored(origin):
@@ -342,9 +352,9 @@ class ZonesApi:
             origin,
             make,
             action="zone.delete",
-            dry_run=is_dry(call),
+            dry_run=dry_run,
             whole=True,
-            force=is_set(call.query.force),
+            force=force,
         )
 
     # ---- rrsets ----
@@ -457,6 +467,10 @@ class ZonesApi:
             line = data.count(b"\n", 0, error.start) + 1
             message = f"line {line}: not UTF-8"
             raise ApiError(400, "bad_zone_file", message, more={"line": line}) from None
+        return await self.import_file(call, origin, text, dry_run=is_dry(call))
+
+    async def import_file(self, call: Call, origin: bytes, text: str, *, dry_run: bool) -> Reply:
+        """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
         # Once, however often others change the zone meanwhile.
         read: list[tuple[Zone, list[Finding]]] = []
 
@@ -474,9 +488,9 @@ class ZonesApi:
             origin,
             make,
             action="zone.import",
-            dry_run=is_dry(call),
+            dry_run=dry_run,
             # A line with $GENERATE stands for up to 65,536.
-            large=len(data) > _LARGE_FILE or b"$generate" in data.lower(),
+            large=len(text) > _LARGE_FILE or "$generate" in text.lower(),
             whole=True,
         )
 

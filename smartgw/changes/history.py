@@ -21,8 +21,17 @@ from smartgw.state.records import (
     subject_of,
 )
 from smartgw.state.rule_records import RulesHead, RulesPart, rules_part_key
+from smartgw.state.zone_records import is_inventory
 
-_REVERSIBLE: Final = frozenset((RecordKind.APPS, RecordKind.RULES, RecordKind.ENROLMENTS))
+_REVERSIBLE: Final = frozenset(
+    (
+        RecordKind.APPS,
+        RecordKind.RULES,
+        RecordKind.ENROLMENTS,
+        RecordKind.DOMAINS,
+        RecordKind.TENANTS,
+    )
+)
 _AT_ONCE: Final = 16
 """Questions to the bucket that are under way together. Writes share their connection."""
 _MOST_ASKED: Final = 5 * MAX_CHANGES
@@ -76,10 +85,13 @@ async def past_app(durable: DurableState, app_id: str, generation: int) -> App |
 
 async def _past_record(durable: DurableState, revision: int) -> PastRecord | None:
     write = _kept(await durable.past(revision))
-    if kind_of(write.key) not in _REVERSIBLE:
+    if kind_of(write.key) not in _REVERSIBLE and not is_inventory(write.key):
         if write.place > 1 or not write.last:
             return None  # it only goes with the others, as a part of rules does
-        message = "only changes of apps, rules, plugins and enrolments can be rolled back"
+        message = (
+            "only changes of apps, rules, plugins, enrolments, domains and tenants can be "
+            "rolled back"
+        )
         raise ChangeRefused("not_reversible", message)
     if write.replaces is None:
         message = "it was written by hand or by an older version, and does not say what it replaced"

@@ -3,17 +3,20 @@
 import argparse
 
 from smartgw.cli import rollout
-from smartgw.cli.change_files import FILES, NOTE, ChangeFiles, described
+from smartgw.cli.change_files import FILES, NOTE, PRUNING, ChangeFiles, described, pruning
 from smartgw.cli.endpoint import GATEWAY, WHERE
 from smartgw.cli.waiting import WAIT, conclude, patient
 
-HELP = "put the apps and rules of some files in force, as one change"
+HELP = "apply the apps, rules, domains, zones and tenants in some files"
 EXAMPLES = f"""\
 Up to 1,000 records come into force together, or none is stored. Each replaces its record as a
 whole, but an app keeps its state unless the file names one.
 
-Records that the files do not name stay as they are. A folder stands for all .json and .toml
-files in it. smartgw diff shows what would change, and smartgw rollback undoes it.
+A folder stands for all .json and .toml files in it. smartgw diff shows what would change, and
+smartgw rollback undoes it, except for zones, which are stored separately.
+
+Each record remembers the manager that applied it. --prune deletes the records of this manager that
+are no longer in the files. All other records stay as they are.
 
 a file:
   delete = ["rules/blog", "apps/blog"]
@@ -27,15 +30,17 @@ a file:
 examples:
   smartgw apply shop.toml
   smartgw apply platform/ --note "ticket 4711" --wait
+  smartgw apply platform/ --prune
   smartgw apply shop.toml --rollout canary
 """
 
-ARGUMENTS = (FILES, NOTE, *WAIT, *rollout.OPTIONS, *GATEWAY)
+ARGUMENTS = (FILES, NOTE, *PRUNING, *WAIT, *rollout.OPTIONS, *GATEWAY)
 
 
 def run(args: argparse.Namespace) -> int:
     files = ChangeFiles(args.files)
-    applied = files.send(*patient(args), note=args.note, **rollout.asked(args, files.rollout))
+    options = {**pruning(args), **rollout.asked(args, files.rollout)}
+    applied = files.send(*patient(args), note=args.note, **options)
     if "rollout" in applied:
         return rollout.begin(args, applied, described(applied))
     return conclude(args, applied, described(applied))

@@ -1,6 +1,8 @@
 """Reads a change from files, sends it, and prints what it does (contract 16.2)."""
 
+import argparse
 import json
+import os
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.cli import CommandError
-from smartgw.cli.endpoint import ApiEndpoint, ask_any, done
+from smartgw.cli.endpoint import ApiAnswer, ApiEndpoint, ask_any, done
 from smartgw.cli.layout import plural
 from smartgw.cli.parser import argument
 from smartgw.source_lines import SourceLines
@@ -17,6 +19,37 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
 NOTE = argument("--note", metavar="TEXT", help="why; the audit log keeps it")
+PRUNING: Final = (
+    argument(
+        "--manager",
+        metavar="NAME",
+        help="the name under which the records are remembered (default: `manager` in the files, "
+        "or else the name of the directory or file)",
+    ),
+    argument(
+        "--prune",
+        action="store_true",
+        help="delete the manager's records that are no longer in the files",
+    ),
+    argument(
+        "--force", action="store_true", help="prune even all or most of the manager's records"
+    ),
+)
+SECTIONS: Final = frozenset(
+    (
+        "apps",
+        "rules",
+        "enrolments",
+        "domains",
+        "zones",
+        "tenants",
+        "delete",
+        "manager",
+        "note",
+        "rollout",
+    )
+)
+"""Top-level fields that a change can have, but the rules of an app cannot."""
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
 _LISTED: Final = 50
 """Records that are named after a change. JSON has all."""
@@ -44,10 +77,13 @@ class ChangeFiles:
         self._sources: dict[str, str] = {}
         self._texts: dict[str, str] = {}
         self._lines: dict[str, SourceLines] = {}
+        self._names = names
         faults = []
         for file in dict.fromkeys(file for name in names for file in _files(name)):
             try:
                 content, self._texts[file] = read_source(file)
+                self._check_format(file, content)
+                self._read_zone_files(file, content)
                 self._add(file, content)
             except CommandError as error:
                 faults.append(str(error))
@@ -62,9 +98,12 @@ class ChangeFiles:
     def send(self, gateways: Sequence[ApiEndpoint], query: str = "", **more: object) -> Any:
         """Send the change with those of `more` that are set. Raises CommandError."""
         document = self._document | {name: value for name, value in more.items() if value}
-        body = json.dumps(document, default=str, separators=(",", ":")).encode()
-        fields = {"Content-Type": "application/json"}
-        answer = ask_any(gateways, "POST", f"/api/v3/changes{query}", body, fields)[1]
+        default = None if "manager" in document else _default_manager(self._names)
+        if document.get("prune") and not (default or "manager" in document):
+            raise CommandError("--prune needs a manager for this input; add --manager NAME")
+        answer = _post(gateways, query, document | ({"manager": default} if default else {}))
+        if default and not document.get("prune") and answer.detail("pointer") == "/manager":
+            answer = _post(gateways, query, document)  # the gateway is too old to have managers
         if faults := answer.detail("faults"):
             lines = [
                 self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
@@ -73,6 +112,32 @@ class ChangeFiles:
         if pointer := answer.detail("pointer"):
             raise CommandError(self._at(pointer, answer.error))
         return done(answer)
+
+    def _check_format(self, file: str, content: Mapping[str, Any]) -> None:
+        for field in ("routes", "upstreams"):
+            if field in content:
+                raise CommandError(
+                    f"{file}: {field} must say which app they belong to; move them under "
+                    f"rules.APP.{field}, which smartgw rules accepts too"
+                )
+        for field in ("prune", "force"):
+            if field in content:
+                raise CommandError(f"{file}: {field} cannot be set in a file; use --{field}")
+
+    def _read_zone_files(self, file: str, content: Mapping[str, Any]) -> None:
+        """Replace each zone's `file`, a path relative to the file that names it, with `text`."""
+        zones = content.get("zones")
+        for name, zone in zones.items() if isinstance(zones, dict) else ():
+            if not isinstance(zone, dict) or "file" not in zone:
+                continue
+            path = zone.pop("file")
+            if "text" in zone or not isinstance(path, str):
+                raise CommandError(f"{file}: zone {name} needs either a path in file, or text")
+            try:
+                zone["text"] = (Path(file).parent / path).read_text(encoding="utf-8")
+            except (OSError, ValueError) as error:
+                reason = getattr(error, "strerror", None) or error
+                raise CommandError(f"{file}: zone {name}: cannot read {path}: {reason}") from None
 
     def _add(self, file: str, content: Mapping[str, Any]) -> None:
         for section, value in content.items():
@@ -107,6 +172,31 @@ class ChangeFiles:
         return f"{self._lines[file].locate(file, place)}: {text}"
 
 
+def pruning(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the fields of a change that the `PRUNING` options set."""
+    if args.force and not args.prune:
+        args.usage_error("--force needs --prune")
+    if args.manager == "":
+        args.usage_error("--manager must not be empty")
+    return {"manager": args.manager, "prune": args.prune, "force": args.force}
+
+
+def _default_manager(names: Sequence[str]) -> str | None:
+    """Return the name of the only file or directory, or of the directory that has them all.
+
+    Applying one file of a directory by mistake therefore cannot prune the other files' records.
+    """
+    if "-" in names:
+        return None
+    return os.path.basename(os.path.commonpath([*map(os.path.abspath, names)])) or None
+
+
+def _post(gateways: Sequence[ApiEndpoint], query: str, document: object) -> ApiAnswer:
+    body = json.dumps(document, default=str, separators=(",", ":")).encode()
+    headers = {"Content-Type": "application/json"}
+    return ask_any(gateways, "POST", f"/api/v3/changes{query}", body, headers)[1]
+
+
 def _files(name: str) -> list[str]:
     folder = Path(name)
     if name == "-" or not folder.is_dir():
@@ -135,6 +225,10 @@ def described(applied: Mapping[str, Any]) -> Iterator[str]:
             yield from (f"    {line}" for line in differing("", before, one["after"]))
     if not dry_run and len(changed) > _LISTED:
         yield f"and {len(changed) - _LISTED} more"
+    orphaned = applied.get("orphaned", ())
+    yield from (f"? {name}" for name in (orphaned if dry_run else orphaned[:_LISTED]))
+    if orphaned:
+        yield f"no longer in the files: {plural(len(orphaned), 'records')}; to delete, add --prune"
     yield from (f"note: {text}" for text in applied["advice"])
     same = f", {applied['unchanged']} as before" if applied["unchanged"] else ""
     if not changed:

@@ -2,7 +2,7 @@
 
 import argparse
 
-from smartgw.cli.change_files import FILES, ChangeFiles, described
+from smartgw.cli.change_files import FILES, PRUNING, ChangeFiles, described, pruning
 from smartgw.cli.endpoint import GATEWAY, WHERE, endpoints
 from smartgw.cli.layout import tell
 from smartgw.cli.parser import argument
@@ -10,7 +10,7 @@ from smartgw.cli.parser import argument
 HELP = "show what smartgw apply would change"
 EXAMPLES = f"""\
 The gateway makes all checks of smartgw apply, and stores nothing. + is a new record, ~ a changed
-one, and - a deleted one.
+one, and - a deleted one. ? is a record that is no longer in the files, which --prune would delete.
 
 {WHERE}
 examples:
@@ -20,12 +20,15 @@ examples:
 
 ARGUMENTS = (
     FILES,
-    argument("--exit-code", action="store_true", help="exit with 1 if anything would change"),
+    *PRUNING,
+    argument(
+        "--exit-code", action="store_true", help="exit with 1 if the files and the state differ"
+    ),
     *GATEWAY,
 )
 
 
 def run(args: argparse.Namespace) -> int:
-    found = ChangeFiles(args.files).send(endpoints(args), dry_run=True)
+    found = ChangeFiles(args.files).send(endpoints(args), dry_run=True, **pruning(args))
     tell(found, described(found), as_json=args.json)
-    return 1 if args.exit_code and found["changed"] else 0
+    return 1 if args.exit_code and (found["changed"] or found.get("orphaned")) else 0

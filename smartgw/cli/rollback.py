@@ -11,7 +11,8 @@ from smartgw.cli.waiting import WAIT, conclude, patient
 HELP = "undo a change"
 EXAMPLES = f"""\
 The records of that one change become what they were before it. Other changes stay. smartgw changes
-lists the generations. Changes of apps, rules, plugins and enrolments can be undone.
+lists the generations. Changes of apps, rules, plugins, enrolments, domains and tenants can be
+undone.
 
 {WHERE}
 examples:

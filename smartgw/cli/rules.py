@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from smartgw.cli import CommandError, known
-from smartgw.cli.change_files import read_source
+from smartgw.cli.change_files import SECTIONS, read_source
 from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask_any, done
 from smartgw.cli.layout import listing, plural, tell
 from smartgw.cli.parser import argument
@@ -24,7 +24,8 @@ HELP = "where an app's requests go: routes, upstreams, plugins"
 EXAMPLES = f"""\
 Without FILE, all matches of the app are printed in their order: the first that fits a request wins.
 With FILE, its rules replace those of the app, at every gateway within two seconds. It is JSON, or
-TOML if its name ends in .toml; - reads JSON from stdin.
+TOML if its name ends in .toml; - reads JSON from stdin. It can be a file for smartgw apply, of
+which only rules.APP is used, or contain just the app's rules.
 
 --try changes nothing. With --log it lists the requests of an access log that would go elsewhere. A
 log has no headers, cookies or queries, so it may not tell all.
@@ -68,17 +69,19 @@ def run(args: argparse.Namespace) -> int:
             args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
         )
     if args.file:
-        document, text = read_source(args.file)
-        body = json.dumps(document, default=str).encode()
+        file = _RulesFile(args.file, args.app)
+        body = json.dumps(file.rules, default=str).encode()
         answer = ask_any(gateways, "PUT", path + query, body, {"Content-Type": "application/json"})[
             1
         ]
         if faults := answer.detail("faults"):
-            raise _invalid(args.file, text, ((one["pointer"], one["message"]) for one in faults))
+            raise file.invalid((one["pointer"], one["message"]) for one in faults)
         if pointer := answer.detail("pointer"):
-            raise _invalid(args.file, text, [(pointer, answer.error.removeprefix(f"{pointer}: "))])
+            raise file.invalid([(pointer, answer.error.removeprefix(f"{pointer}: "))])
         written = known.found(gateways, args.app, answer, (200, 201))
         advice = [f"note: {each['message']}" for each in written["advice"]]
+        if file.unused:
+            advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
         become = "stored" if query else "in force"
         return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
     value = _current(gateways, path)
@@ -112,21 +115,45 @@ def _trial_table(app: str, file: str) -> "RouteTable":
     from smartgw.rules.document import RulesRefused
     from smartgw.rules.table import RouteTable
 
-    document, text = read_source(file)
+    source = _RulesFile(file, app)
     try:
-        return RouteTable(app, read(document))
+        return RouteTable(app, read(source.rules))
     except RulesRefused as refused:
-        raise _invalid(file, text, ((one.pointer, one.message) for one in refused.faults)) from None
+        raise source.invalid((one.pointer, one.message) for one in refused.faults) from None
 
 
-def _invalid(file: str, text: str, errors: Iterable[tuple[str, str]]) -> CommandError:
-    """Return an error with one `FILE:LINE: POINTER: MESSAGE` line per mistake, in file order."""
-    source = SourceLines(text)
-    lines = [
-        f"{source.locate(file, pointer)}: {pointer or '/'}: {message}"
-        for pointer, message in sorted(errors, key=lambda error: source.line_of(error[0]) or 0)
-    ]
-    return CommandError("\n".join(lines))
+class _RulesFile:
+    """The rules of an app in a file, on their own or as part of a change. Raises CommandError.
+
+    Attributes:
+        rules: The rules as a JSON value.
+        unused: Whether the file also has other records.
+    """
+
+    def __init__(self, name: str, app: str) -> None:
+        self._name = name
+        document, self._text = read_source(name)
+        self.rules: object = document
+        self.unused = False
+        self._prefix = ""
+        if SECTIONS.isdisjoint(document):
+            return
+        by_app = document.get("rules")
+        if not isinstance(by_app, dict) or app not in by_app:
+            raise CommandError(f"{name} has no rules for app {app}; add them under rules.{app}")
+        self.rules = by_app[app]
+        self.unused = len(by_app) > 1 or not document.keys() <= {"rules", "manager"}
+        self._prefix = f"/rules/{app.replace('~', '~0').replace('/', '~1')}"
+
+    def invalid(self, errors: Iterable[tuple[str, str]]) -> CommandError:
+        """Return an error with a `FILE:LINE: POINTER: MESSAGE` line per mistake, in file order."""
+        source = SourceLines(self._text)
+        located = [(self._prefix + pointer, message) for pointer, message in errors]
+        lines = [
+            f"{source.locate(self._name, pointer)}: {pointer or '/'}: {message}"
+            for pointer, message in sorted(located, key=lambda error: source.line_of(error[0]) or 0)
+        ]
+        return CommandError("\n".join(lines))
 
 
 # ---- the order ----

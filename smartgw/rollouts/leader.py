@@ -151,6 +151,7 @@ def _refusal(durable: DurableState, rollout: Rollout) -> str:
 def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
     """Check and record the writes of a block as those of a rollout's author."""
     by = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
+    by.assigns_managers = True  # they were assigned when the rollout was created
     token = AUTHORSHIP.set(by)
     try:
         with written_by(rollout.id):

@@ -42,7 +42,7 @@ from smartgw.state.rule_records import (
     rules_key,
     rules_part_key,
 )
-from smartgw.state.zone_records import ZoneHead, ZonePart, origin_of_key
+from smartgw.state.zone_records import INVENTORY_ORIGIN, ZoneHead, ZonePart, origin_of_key
 from smartgw.tenants.records import SECRETS, GatewayApart, Secret, Tenant, secret_key, tenant_key
 from smartgw.tenants.secret_names import secrets_in
 from smartgw_hosts.protocol.enrolment import Enrolment
@@ -215,7 +215,7 @@ class Desired:
         rollouts: the id and the number of each piece of a rollout.
         listed: the keys of the few records that writes look for, so that none walks all records.
             These are secrets, rules that may name one, parts of rules, gateways apart,
-            catalogues, enrollment tokens, and tenants' apps with unproven hostnames.
+            catalogues, enrollment tokens, inventories, and tenants' apps with unproven hostnames.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -708,6 +708,8 @@ def _networks_in(record: Record | None) -> tuple[str, ...]:
 
 
 def _is_listed(record: Record | None) -> bool:
+    if isinstance(record, ZonePart):
+        return record.origin == INVENTORY_ORIGIN
     if isinstance(record, RulesHead):
         return bool(record.parts or secrets_in(record.content))
     if isinstance(record, App):

@@ -120,6 +120,18 @@ def domain_key(domain: str, app_id: str) -> str:
     return f"{DOMAINS}.{domain.encode().hex()}.{app_id.encode().hex()}"
 
 
+def claim_of_key(key: str) -> tuple[str, str] | None:
+    """Return the domain and the app of a key from `domain_key`, or None for any other key."""
+    kind, *names = key.split(".")
+    if kind != DOMAINS:
+        return None
+    try:
+        domain, app_id = (bytes.fromhex(name).decode() for name in names)
+    except ValueError:
+        return None
+    return domain, app_id
+
+
 def claim_members(claim: DomainClaim) -> dict[str, Any]:
     """Return the stored members, without the version."""
     return {

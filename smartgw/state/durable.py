@@ -31,6 +31,7 @@ class Authorship:
         tenants: whose records it has written. None among them stands for the platform.
         ended: the call is over. Tasks that it has started write in nobody's name.
         rights: those of its token. The bucket does not keep them.
+        assigns_managers: it decides who manages the records that it creates. Otherwise nobody does.
     """
 
     author: str
@@ -42,6 +43,7 @@ class Authorship:
     ended: bool = False
     tenants: set[str | None] = field(default_factory=set)
     rights: ServiceRights = UNBOUNDED
+    assigns_managers: bool = False
 
 
 AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)

@@ -73,6 +73,7 @@ from smartgw.state.zone_records import (
     head_key,
     head_members,
     head_of,
+    is_inventory,
     origin_of_key,
     part_key,
     part_members,
@@ -384,6 +385,8 @@ def enrolment_key(cluster: str, host_id: str) -> str:
 def subject_of(key: str) -> str:
     """Return a description of the record under a key for people, or the key itself."""
     kind, _, rest = key.partition(".")
+    if is_inventory(key):
+        return "the inventory of a manager"
     if (origin := origin_of_key(key)) is not None:
         return f"zone {text_of(origin)}"
     if (app_id := ruled_app(key)) is not None:

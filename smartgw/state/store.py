@@ -40,9 +40,11 @@ from smartgw.state.durable import (
 )
 from smartgw.state.follow import BucketFollower, Lost
 from smartgw.state.jetstream import JetStreamError
+from smartgw.state.managers import Inventories, created_keys, is_live
 from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
+from smartgw.state.zone_records import is_inventory
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
 from smartgw_hosts.tasks import wait_at_most
@@ -124,6 +126,7 @@ class Store:
         self._sending = asyncio.Semaphore(_MOST_SENT)
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
+        self._inventories = Inventories()
         self._write_fault = ""
         self._counters = dict.fromkeys(("writes", "conflicts", "unavailable"), 0)
 
@@ -285,7 +288,7 @@ class Store:
     async def _write(self, record: Record, expect: int | None, way: _Way) -> Stored:
         key, value = key_of(record), encode(record)
         deleted = 0
-        claiming = fresh = False
+        claiming = fresh = disowned = False
         try:
             while True:
                 try:
@@ -303,6 +306,13 @@ class Store:
                         return found
                     # Another gateway may have written something else meanwhile.
                     fresh = await self._look()
+                    continue
+                creates = is_live(record) and not (
+                    isinstance(found, Stored) and is_live(found.record)
+                )
+                if creates and not disowned and self._inventories.at(self.desired).manager_of(key):
+                    disowned = True
+                    await self._commit(lambda now: self._disown(now, {key: record}), _Way(), False)
                     continue
                 if alone and not claiming:
                     await self._claiming.acquire()
@@ -366,6 +376,7 @@ class Store:
                 await asyncio.sleep(UNDER_WAY)
                 continue
             change = desired.differing(plan(desired))
+            change = {**self._disown(desired, change), **change}
             alone = self._check_whole(desired, change)
             if dry_run or not change:
                 return Committed(desired.generation, desired, change)
@@ -382,6 +393,13 @@ class Store:
             else:
                 self._credit("", revision)
                 return Committed(revision + desired.lift, desired, change)
+
+    def _disown(self, desired: Desired, change: StateChange) -> StateChange:
+        """Return the inventories that must forget an earlier record which a change recreates."""
+        by = authorship()
+        if by is not None and by.assigns_managers:
+            return {}
+        return self._inventories.at(desired).assign(dict.fromkeys(created_keys(desired, change)))
 
     async def _ask_for_turn(self) -> int:
         """Ask all other writers to wait. Return the revision of that request."""
@@ -403,6 +421,7 @@ class Store:
             message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
             raise ChangeRefused("too_many_records", message)
         alone = any(_by_tenant(key, record) for key, record in change.items())
+        alone |= any(map(is_inventory, change))  # or two managers could adopt the same record
         claimed: dict[str, str] = {}
         for key, record in change.items():
             found = self._found(key, None)

@@ -25,6 +25,8 @@ ID_BYTES: Final = 10
 """Of the name of a part, which chance makes: never that of another."""
 SIGNED: Final = 2
 """The version of the head of a signed zone. A gateway that cannot sign must not serve it."""
+INVENTORY_ORIGIN: Final = read_name("managers.smartgw.invalid.")
+"""The parts of this reserved name (RFC 6761) hold inventories; see `managers.py`."""
 
 _ID = re.compile(r"[0-9a-v]{16}\Z")
 _HEAD_MEMBERS = frozenset(("v", "zone", "serial", "records", "size", "content", "places"))
@@ -79,6 +81,11 @@ def head_key(origin: bytes) -> str:
 def part_key(origin: bytes, name: str) -> str:
     """Return the key of a part."""
     return f"{PARTS}.{_coded(origin)}.{name}"
+
+
+def is_inventory(key: str) -> bool:
+    """Return whether a key is that of a manager's inventory."""
+    return key.startswith(_INVENTORY_PREFIX)
 
 
 def origin_of_key(key: str) -> bytes | None:
@@ -218,3 +225,6 @@ def _coded(origin: bytes) -> str:
 def _base32(data: bytes) -> str:
     """Return base32hex (RFC 4648 7) in lower case, which sorts like the bytes."""
     return base64.b32hexencode(data).decode().rstrip("=").lower()
+
+
+_INVENTORY_PREFIX: Final = part_key(INVENTORY_ORIGIN, "")

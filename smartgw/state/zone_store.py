@@ -24,6 +24,7 @@ from smartgw.state.zone_records import (
     ZoneHead,
     ZonePart,
     head_key,
+    is_inventory,
     part_key,
     part_name,
 )
@@ -281,6 +282,7 @@ class ZoneStore:
             key.removeprefix(prefix)
             for key, stored in desired.records.items()
             if key.startswith(prefix)
+            and not is_inventory(key)
             and key.removeprefix(prefix) not in needed
             and (isinstance(stored, Stored) or not stored.newer)
             and time.time() - stored.time > ABANDONED

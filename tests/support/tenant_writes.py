@@ -33,6 +33,7 @@ from smartgw.rollouts.participant import trial_of
 from smartgw.rollouts.rollout import Rollout, under_way
 from smartgw.rollouts.writes import check_pins
 from smartgw.routing.policy import AppState
+from smartgw.routing.reserved import Reserved
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.desired import Desired, StateDifference
@@ -81,10 +82,12 @@ class TenantWrites:
             durable=self.store,
             settings=self._proxy.settings,
             hosts=lambda: (),
+            domains=None,
+            reserved=Reserved(),
             watch=SimpleNamespace(report_now=lambda: None),
             rollouts=SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None),
         )
-        api = ApplyApi(view, Audit("off", "gw", "c1"), Deletions(view))
+        api = ApplyApi(view, Audit("off", "gw", "c1"), Deletions(view), zones=cast("Any", None))
         (_, self._apply), (_, self._roll_back) = api.bounds
         self._watcher = DomainWatcher(
             self.store,
@@ -107,7 +110,7 @@ class TenantWrites:
 
     async def put(self, author: str, change: dict[str, Any]) -> str:
         """Write the apps and rules of a change document one by one."""
-        records = read_document(ChangeWrite(**change))
+        records = read_document(ChangeWrite(**change), Reserved())
 
         async def write() -> None:
             for record in records.plan(self.desired).values():

@@ -1,24 +1,36 @@
 """The API's operations that store many records as one, and undo that (contract 16.2, 16.14)."""
 
 import json
+import shlex
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
 from smartgw.api import models
-from smartgw.api.answers import ApiError
+from smartgw.api.answers import ApiError, BadBody
 from smartgw.api.audit import Audit
 from smartgw.api.changes.deletions import Deletions
 from smartgw.api.changes.document import (
     ChangeDocument,
     content_in,
+    key_named,
     name_of,
     pointer_to,
     read_document,
 )
 from smartgw.api.changes.names import authorize_names
-from smartgw.api.changes.rights import authorise, sees_past
+from smartgw.api.changes.pruning import (
+    assignments_for_apply,
+    assignments_for_rollback,
+    find_orphans,
+    stale_keys,
+    takeover_advice,
+)
+from smartgw.api.changes.rights import authorise, sees_past, sees_record
 from smartgw.api.changes.rollouts import RolloutsApi
+from smartgw.api.changes.zones import ZoneResults, apply_zones
 from smartgw.api.forms.changes import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import (
@@ -34,11 +46,14 @@ from smartgw.api.operations import (
 from smartgw.api.records import name_taken, newer_version, no_state, not_stored
 from smartgw.api.rules import advice_for, read_body
 from smartgw.api.tenant_admission import TenantExecutor
+from smartgw.api.zones import ZonesApi
 from smartgw.callers.terms import OPEN
 from smartgw.changes.history import Content, PastRecord, past_change
 from smartgw.problems.events import named
 from smartgw.state.desired import Desired, StateChange
+from smartgw.state.domain_records import DomainClaim, claim_of_key
 from smartgw.state.durable import (
+    MAX_CHANGE,
     ChangeRefused,
     Committed,
     Conflict,
@@ -48,8 +63,10 @@ from smartgw.state.durable import (
     authorship,
     note_standing,
 )
+from smartgw.state.managers import Assignments, Inventories, Manager, is_live
 from smartgw.state.records import App, encode
 from smartgw.state.rule_records import rules_key
+from smartgw.state.zone_records import is_inventory
 
 MAX_BYTES: Final = 8 << 20
 _STORED = ResponseSpec(200, "Stored, or the same as before, or a dry run.", AppliedChange)
@@ -61,9 +78,11 @@ APPLY = Operation(
     "POST",
     "/api/v3/changes",
     "Write and delete many records as one",
-    "JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `plugins` for "
-    "all apps, `delete` with names such as `apps/shop`, `note`, `dry_run` and `rollout`, each "
-    "optional. Up to 1,000 records come into force together, or none of them is stored.",
+    "JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `domains`, "
+    "`zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as "
+    "`apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up "
+    "to 1,000 records come into force together, or none of them is stored. Zones are stored "
+    "first, one at a time, after the whole change has been validated.",
     "changes",
     Access.SERVICE,
     (_STORED, _REFUSED, _AWAY),
@@ -88,21 +107,103 @@ ROLL_BACK = Operation(
 )
 
 
+@dataclass(slots=True)
+class _Planned:
+    """A change, resolved against the state to which it is applied.
+
+    Attributes:
+        document: The records to write and delete, including the pruned ones.
+        assignments: The managers that records have afterward.
+        orphans: The keys of the manager's records that the caller omitted and did not prune.
+        advice: Warnings for the caller.
+    """
+
+    document: ChangeDocument
+    assignments: Assignments
+    orphans: Sequence[str] = ()
+    advice: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """A change that was stored or, in a dry run, validated."""
+
+    planned: _Planned
+    committed: Committed
+    rollout: dict[str, Any] | None
+
+
 class ApplyApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, audit: Audit, deletions: Deletions) -> None:
+    def __init__(
+        self, gateway: GatewayView, audit: Audit, deletions: Deletions, zones: ZonesApi
+    ) -> None:
         self._gateway, self._audit, self._deletions = gateway, audit, deletions
+        self._zones = zones
         self._aside = TenantExecutor()
         self._rollouts = RolloutsApi(gateway, audit)
+        self._inventories = Inventories()
         self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
 
     async def _apply(self, call: Call) -> Reply:
         _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
-        await authorize_names(call, body, self._durable())
-        document = await self._aside.run(call.tenants, read_document, body)
-        stored = await self._commit(call, document, body)
-        return await self._answer(call, "change.apply", document, *stored, body.dry_run)
+        durable = self._durable()
+        await authorize_names(call, body, durable)
+        document = await self._aside.run(call.tenants, read_document, body, self._gateway.reserved)
+        if body.prune or None in document.wanted.values():
+            await self._deletions.prepare(durable.desired)
+        resolve = partial(self._resolve, call, body, document)
+        zones = ZoneResults()
+        if document.zones or (body.prune and call.sees(None)):
+            # Zones cannot be part of the atomic write, so everything is validated before they are.
+            trial = await self._commit(call, body, resolve, dry_run=True)
+            files = trial.planned.document.zones
+            zones = await apply_zones(self._zones, call, files, dry_run=True)
+            if body.dry_run:
+                return await self._answer(call, "change.apply", trial, zones, dry_run=True)
+            zones = await apply_zones(self._zones, call, files, dry_run=False)
+        try:
+            outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
+        except ChangeRefused as refused:
+            if not zones.changed:
+                raise
+            error = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+            raise zones.explain(error) from None
+        except ApiError as error:
+            raise zones.explain(error) from None
+        return await self._answer(call, "change.apply", outcome, zones, dry_run=body.dry_run)
+
+    def _resolve(
+        self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: Desired
+    ) -> _Planned:
+        """Authorize a document, and add the records to prune and the managers."""
+        authorise(call, document, desired, dry_run=body.dry_run)
+        is_rollout = body.rollout is not None
+        if body.manager is None or document.faults:
+            return _Planned(
+                document, assignments_for_apply(document, desired, None, rollout=is_rollout)
+            )
+        tenants = None if call.tenants is None else tuple(sorted(call.tenants))
+        manager = Manager(body.manager, tenants)
+        inventories = self._inventories.at(desired)
+        managed = {
+            key
+            for key in inventories.keys_of(manager)
+            if is_live(desired.record(key)) and sees_record(call, desired, key)
+        }
+        orphans = find_orphans(document, managed, manager, guard=body.prune and not body.force)
+        if body.prune:
+            document = document.without(orphans)
+            orphans = []
+        assignments = assignments_for_apply(document, desired, manager, rollout=is_rollout)
+        advice = takeover_advice(desired, inventories, assignments, manager)
+        if body.prune and not managed:
+            advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
+        # Only together with other writes, so that repeating a change stores nothing.
+        if any(inventories.manager_of(key) != new for key, new in assignments.items()):
+            assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
+        return _Planned(document, assignments, orphans, advice)
 
     async def _roll_back(self, call: Call) -> Reply:
         body: RollbackWrite = call.body
@@ -119,85 +220,151 @@ class ApplyApi:
         if past is None:
             message = f"no change with the generation {body.generation} is kept"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
+        records = [one for one in past if not is_inventory(one.key)]
         document = ChangeDocument(
-            {one.key: one.before for one in past}, undone={one.key: one.after for one in past}
+            wanted={one.key: one.before if is_live(one.before) else None for one in records},
+            undone={one.key: one.after for one in records},
+            sources=_sources_for_rollback(records),
         )
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
-        guarded = () if body.force else past
-        stored = await self._commit(
-            call, document, body, lambda desired: _check_since(desired, guarded)
+        if None in document.wanted.values():
+            await self._deletions.prepare(self._durable().desired)
+
+        def resolve(desired: Desired) -> _Planned:
+            authorise(call, document, desired, dry_run=body.dry_run)
+            _check_since(desired, () if body.force else records)
+            assignments = assignments_for_rollback(
+                past, self._inventories.at(desired), partial(sees_record, call, desired)
+            )
+            if body.rollout is not None:  # the records stay until the rollout is complete
+                deleted = {key for key, content in document.wanted.items() if content is None}
+                assignments = {key: one for key, one in assignments.items() if key not in deleted}
+            return _Planned(document, assignments)
+
+        outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
+        return await self._answer(
+            call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
-        return await self._answer(call, "change.rollback", document, *stored, body.dry_run)
 
     async def _commit(
         self,
         call: Call,
-        document: ChangeDocument,
         body: ChangeWrite | RollbackWrite,
-        check: Callable[[Desired], None] = lambda _: None,
-    ) -> tuple[Committed, dict[str, Any] | None]:
-        """Store a document if `check` raises nothing for the state. Raises ApiError.
-
-        Return the change, and its rollout if it has one.
-        """
+        resolve: Callable[[Desired], _Planned],
+        *,
+        dry_run: bool,
+    ) -> _Outcome:
+        """Store the change that `resolve` returns for the current state. Raises ApiError."""
         durable = self._durable()
-        if (by := authorship()) is not None:
-            by.note = body.note
-        if None in document.wanted.values():
-            await self._deletions.prepare(durable.desired)
+        planned = _Planned(ChangeDocument(), {})
+
+        is_full = False
+
+        def inventories(desired: Desired) -> StateChange:
+            return self._inventories.at(desired).assign(planned.assignments)
 
         def plan(desired: Desired) -> StateChange:
-            authorise(call, document, desired, dry_run=body.dry_run)
-            check(desired)
-            change = document.plan(desired)
+            nonlocal planned, is_full
+            planned = resolve(desired)
+            change = planned.document.plan(desired)
+            change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
-            return change
+            # Inventories first, because a change is named after its last record.
+            whole = desired.differing({**inventories(desired), **change})
+            is_full = len(whole) > MAX_CHANGE
+            return change if is_full else whole
 
+        if (by := authorship()) is not None:
+            by.note = body.note
+            by.assigns_managers = True
         try:
             if body.rollout is None:
-                return await durable.commit(plan, dry_run=body.dry_run), None
-            return await self._rollouts.open(
-                call, plan, body.rollout, body.note, dry_run=body.dry_run
-            )
+                committed = await durable.commit(plan, dry_run=dry_run)
+                rollout = None
+            else:
+                committed, rollout = await self._rollouts.open(
+                    call, plan, body.rollout, body.note, dry_run=dry_run
+                )
+            if is_full and not dry_run:
+                # The batch had no room for them. Until they follow, its new records are unmanaged.
+                await durable.commit(inventories)
+                if by is not None:
+                    by.generation = committed.generation
         except NameTaken as error:
-            raise name_taken(call, durable.desired, error, _claimant(document, error)) from None
+            pointer = _claimant(planned.document, error)
+            raise name_taken(call, durable.desired, error, pointer) from None
         except Conflict:
             raise newer_version("a record of the change") from None
         except StateUnavailable as error:
             raise not_stored(error) from None
+        finally:
+            if by is not None:
+                by.assigns_managers = False
+        return _Outcome(planned, committed, rollout)
 
     async def _answer(
-        self,
-        call: Call,
-        action: str,
-        document: ChangeDocument,
-        committed: Committed,
-        rollout: dict[str, Any] | None,
-        dry_run: bool,
+        self, call: Call, action: str, outcome: _Outcome, zones: ZoneResults, *, dry_run: bool
     ) -> Reply:
         """Write a change to the audit log, and return what it has done."""
+        document = outcome.planned.document
+        committed = outcome.committed
+        rollout = outcome.rollout
         changed = await self._aside.run(call.tenants, _changed, document, committed, dry_run)
         note_standing(committed.before, document.wanted.keys() - committed.change.keys())
+        advice = [*outcome.planned.advice, *_opened(committed), *zones.advice]
+        if not dry_run:
+            advice += self._verify_domains(committed)
         if changed and not dry_run:
             action = action if rollout is None else "rollout.create"
             await self._audit.note_all(call.service, call.request_id, action, changed)
             changed = [{"record": one["record"], "action": one["action"]} for one in changed]
-        advice = [*_opened(committed), *await self._aside.run(call.tenants, self._advice, document)]
-        if rollout and rollout["waves"] == 1 and rollout["strategy"]["strategy"] == "staged":
-            advice.append(
-                "with one gateway, a staged rollout has a single wave, so no request tries the "
-                "change before it is complete; use the canary strategy instead"
-            )
+        elif committed.change and not dry_run:
+            await self._audit_managers(call, outcome)
+        if zones.changed and not dry_run:
+            advice.append("a rollback does not restore zones; apply their earlier files instead")
+        advice += await self._aside.run(call.tenants, self._advice, document)
+        if rollout is not None:
+            advice += self._rollouts.at_once(committed)
+            if rollout["waves"] == 1 and rollout["strategy"]["strategy"] == "staged":
+                advice.append(
+                    "with one gateway, a staged rollout has a single wave, so no request tries the "
+                    "change before it is complete; use the canary strategy instead"
+                )
+        changed += zones.changed
         return Reply(
             {
                 "generation": committed.generation,
                 "changed": changed,
-                "unchanged": len(document.wanted) - len(changed),
-                "advice": advice if rollout is None else advice + self._rollouts.at_once(committed),
+                "unchanged": len(document.keys() - {key_named(one["record"]) for one in changed}),
+                "orphaned": [*map(name_of, outcome.planned.orphans)],
+                "advice": advice,
                 "dry_run": dry_run,
                 **({} if rollout is None else {"rollout": rollout}),
             }
         )
+
+    async def _audit_managers(self, call: Call, outcome: _Outcome) -> None:
+        """Write a change that has only reassigned records to the audit log."""
+        inventories = self._inventories.at(outcome.committed.before)
+        records = [
+            {"record": name_of(key), "before": old and old.name, "after": new and new.name}
+            for key, new in outcome.planned.assignments.items()
+            if (old := inventories.manager_of(key)) != new
+        ]
+        await self._audit.note_all(call.service, call.request_id, "change.manager", records)
+
+    def _verify_domains(self, committed: Committed) -> list[str]:
+        """Schedule checks of the domains that a change has claimed, and return the next steps."""
+        advice = []
+        for key, claim in committed.change.items():
+            if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
+                if (watcher := self._gateway.domains) is not None:
+                    watcher.hurry(key)
+                advice.append(
+                    f"{name_of(key)} is not served until it is verified; for the DNS records to "
+                    f"add, run: smartgw domains show {shlex.quote(claim.domain)}"
+                )
+        return advice
 
     def _advice(self, document: ChangeDocument) -> list[str]:
         return [
@@ -213,7 +380,31 @@ class ApplyApi:
 
 
 def _change_write(value: object) -> ChangeWrite:
-    return validated(ChangeWrite, json.dumps(value).encode())
+    body = validated(ChangeWrite, json.dumps(value).encode())
+    if body.prune and body.manager is None:
+        raise BadBody(("/prune", "needs a manager, whose records are the ones to prune"))
+    return body
+
+
+def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
+    """Return the apps to which a change moved domains, by the key of the claim to restore."""
+    holders = {
+        one.after.domain: one.after.app_id
+        for one in past
+        if isinstance(one.after, DomainClaim) and one.after.served
+    }
+    return {
+        one.key: holders[one.before.domain]
+        for one in past
+        if isinstance(one.before, DomainClaim) and one.before.domain in holders
+    }
+
+
+def _declared(content: Content) -> object:
+    """Return the part of a record that a file declares. The rest of a claim changes by itself."""
+    if isinstance(content, DomainClaim):
+        return {"app": content.app_id, "mapped": content.mapped} if is_live(content) else None
+    return content
 
 
 def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
@@ -221,7 +412,7 @@ def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
     since = [
         name_of(one.key)
         for one in past
-        if content_in(desired, one.key) not in (one.after, one.before)
+        if _declared(content_in(desired, one.key)) not in map(_declared, (one.after, one.before))
     ]
     if since:
         message = f"changed since: {named(since)}; a rollback by force undoes that too"
@@ -239,16 +430,24 @@ def _claimant(document: ChangeDocument, error: NameTaken) -> str:
 def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> list[dict[str, Any]]:
     """Return each changed record as `ChangedRecord`. Rules are a digest unless `whole`."""
     before = committed.before
+    # A domain that moves is also released by its former app.
+    moved = {
+        key: None
+        for key, claim in committed.change.items()
+        if claim_of_key(key) and not is_live(claim) and is_live(before.record(key))
+    }
     return [
         {
             "record": name_of(key),
-            "action": _action(key in before.records, content is not None),
+            "action": _action(
+                key in before.unreadable or is_live(before.record(key)), content is not None
+            ),
             "before": _shown(content_in(before, key), whole),
             "after": _shown(
                 content if isinstance(content, bytes) else committed.change[key], whole
             ),
         }
-        for key, content in document.wanted.items()
+        for key, content in (document.wanted | moved).items()
         if key in committed.change
     ]
 
@@ -271,6 +470,8 @@ def _action(was: bool, stays: bool) -> str:
 def _shown(content: Content, whole: bool) -> Any:
     if not content:
         return None
+    if isinstance(content, DomainClaim):
+        return _declared(content)
     if isinstance(content, bytes):
         # Plugins may have secrets.
         return json.loads(content) if whole else {"digest": sha256(content).hexdigest()[:16]}

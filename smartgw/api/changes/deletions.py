@@ -10,6 +10,7 @@ from smartgw.callers.terms import OPEN
 from smartgw.changes.references import References
 from smartgw.executor import BackgroundExecutor
 from smartgw.state.desired import Desired, StateChange
+from smartgw.state.managers import is_live
 from smartgw.state.records import app_key, app_of_key, subject_of
 
 _SHOWN: Final = 5
@@ -38,6 +39,18 @@ class Deletions:
             _refuse(self._references.to(desired.after(change)[0], app_ids))
             for app_id in app_ids:
                 self._check_closed(desired, app_id)
+
+    def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
+        """Return deletions of the released claims of the apps that a change deletes.
+
+        Their tokens must not prove anything for a later app with the same id.
+        """
+        deleted = (key for key, record in change.items() if record is None)
+        if not (app_ids := [*filter(None, map(app_of_key, deleted))]):
+            return {}
+        after, _ = desired.after(change)
+        pointing = self._references.to(after, app_ids).values()
+        return {key: None for keys in pointing for key in keys if not is_live(after.record(key))}
 
     async def check_app(self, app_id: str) -> None:
         """Raise ApiError unless an app may be deleted together with its own rules and domains."""

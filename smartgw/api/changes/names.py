@@ -18,7 +18,7 @@ async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) 
     This only saves work. The parsed change is authorized again when it is stored.
     """
     if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
-        if body.enrolments or body.plugins is not None:
+        if body.enrolments or body.zones or body.tenants or body.plugins is not None:
             call.allow(None)
         if _foreign_app(call, body, durable.desired) is not None:
             # It may have been registered at another gateway a moment ago.

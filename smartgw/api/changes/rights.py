@@ -9,9 +9,11 @@ from smartgw.api.rights import need, tenant_named, unknown
 from smartgw.callers.rights import Right
 from smartgw.changes.history import PastRecord, past_app
 from smartgw.state.desired import Desired
+from smartgw.state.domain_records import claim_of_key
 from smartgw.state.durable import DurableState
 from smartgw.state.records import App, app_key, app_of_key
 from smartgw.state.rule_records import ruled_app
+from smartgw.state.zone_records import is_inventory
 
 
 def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
@@ -21,6 +23,8 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
     if rights.tenants is None:
         need(rights, right)
         return
+    if document.zones:
+        call.allow(None)
     apps = {
         key: replace(app, tenant=tenant_named(rights, app.tenant))
         for key, app in document.wanted.items()
@@ -49,7 +53,9 @@ async def sees_past(
     """
     if call.sees(None):
         return True
-    app_ids = {_app_of(one.key) for one in past}
+    app_ids = {_app_of(one.key) for one in past if not is_inventory(one.key)}
+    if not app_ids:
+        return False
     apps = [app for one in past for app in (one.before, one.after) if isinstance(app, App)]
     # Rules name no tenant, and the id of their app may have been another tenant's then.
     for app_id in app_ids - {app.app_id for app in apps}:
@@ -60,5 +66,13 @@ async def sees_past(
     return all(call.sees(app.belongs_to) for app in apps)
 
 
+def sees_record(call: Call, desired: Desired, key: str) -> bool:
+    """Return whether a record is one that the caller's token covers."""
+    app_id = _app_of(key)
+    return call.sees(desired.tenant_of(app_id) if app_id else None)
+
+
 def _app_of(key: str) -> str:
+    if (claim := claim_of_key(key)) is not None:
+        return claim[1]
     return app_of_key(key) or ruled_app(key) or ""

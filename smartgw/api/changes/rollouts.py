@@ -11,7 +11,7 @@ from pydantic import Field
 from smartgw.api import models
 from smartgw.api.answers import ApiError, BadBody, rfc3339
 from smartgw.api.audit import Audit
-from smartgw.api.changes.document import name_of
+from smartgw.api.changes.document import name_of, pointer_to
 from smartgw.api.forms.base import Model
 from smartgw.api.forms.rollouts import RolloutList, RolloutView
 from smartgw.api.gateway import GatewayView
@@ -30,9 +30,11 @@ from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_i
 from smartgw.rollouts.service import Rollouts
 from smartgw.rollouts.writes import check_order, check_room, next_id, opening, split, written_by
 from smartgw.state.desired import Desired, StateChange
+from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangePlan, Committed, DurableState, StateUnavailable
-from smartgw.state.records import RecordKind, kind_of
+from smartgw.state.records import RecordKind, app_key, kind_of
 from smartgw.state.tenants.ownership import tenants_of
+from smartgw.state.zone_records import is_inventory
 
 _NAMED: Final = 20
 """Records whose names a rollout keeps."""
@@ -164,6 +166,7 @@ class RolloutsApi:
             if not rest:
                 return facts
             check_order(desired, facts, rest)
+            _check_domains(desired, facts)
             tenants = _tenants(desired, rest)
             gateways = rollouts.hearing.present(tenants, time.monotonic())
             _check_waves(strategy, gateways)
@@ -204,7 +207,9 @@ class RolloutsApi:
         """Return a line for each record of a change whose facts do not wait for its rollout."""
         facts, _ = self._split(committed.before, committed.change)
         return [
-            f"{name_of(key)}: its facts are in force at once; an abort leaves them" for key in facts
+            f"{name_of(key)}: its facts are in force at once; an abort leaves them"
+            for key in facts
+            if not is_inventory(key)
         ]
 
     def _split(self, desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
@@ -332,6 +337,19 @@ def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -
         "changed_at": rfc3339(progress.since),
         "acts": acts,
     }
+
+
+def _check_domains(desired: Desired, facts: StateChange) -> None:
+    """Raise BadBody for a domain of an app that exists only once the rollout is complete."""
+    for key, claim in facts.items():
+        if not isinstance(claim, DomainClaim):
+            continue
+        if facts.get(app_key(claim.app_id), desired.app(claim.app_id)) is None:
+            message = (
+                f"domains are claimed at once, but app {claim.app_id} is not registered until the "
+                "rollout is complete; add the domain afterward, or apply without a rollout"
+            )
+            raise BadBody((pointer_to(key), message))
 
 
 def _check_waves(strategy: Strategy, gateways: list[str]) -> None:

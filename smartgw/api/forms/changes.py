@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import ConfigDict, Field
 
-from smartgw.api.forms.base import Model
+from smartgw.api.forms.base import Model, judged
 from smartgw.api.forms.rollouts import RolloutView, RolloutWrite
 
 MAX_WAIT: Final = 60
@@ -35,6 +35,11 @@ class AwaitedWrite(Model):
     silent: list[str] = Field(examples=[[]], description="They have not answered in time.")
 
 
+def _check_manager(name: str) -> None:
+    if not name.isprintable():
+        raise ValueError("must contain only printable characters")
+
+
 class ChangeWrite(Model):
     """Records to write and to delete. Each value is the body of the record's own PUT."""
 
@@ -42,6 +47,32 @@ class ChangeWrite(Model):
     rules: dict[str, Any] = Field(default={}, examples=[{}], description="By app.")
     plugins: list[Any] | None = Field(default=None, examples=[None], description="For all apps.")
     enrolments: dict[str, Any] = Field(default={}, examples=[{}], description="By `cluster/host`.")
+    domains: dict[str, Any] = Field(
+        default={},
+        examples=[{"www.example.com": {"app": "shop"}}],
+        description="By domain: `app`, and optionally `mapped` and `from`.",
+    )
+    zones: dict[str, Any] = Field(
+        default={}, examples=[{}], description="By zone: `text`, the zone's master file."
+    )
+    tenants: dict[str, Any] = Field(default={}, examples=[{}], description="By tenant.")
+    manager: Annotated[str, Field(min_length=1, max_length=255), judged(_check_manager)] | None = (
+        Field(
+            default=None,
+            examples=["platform"],
+            description="The name under which the records are remembered for `prune`.",
+        )
+    )
+    prune: bool = Field(
+        default=False,
+        examples=[False],
+        description="Delete the manager's records that this change does not mention.",
+    )
+    force: bool = Field(
+        default=False,
+        examples=[False],
+        description="Prune even if that deletes all or most of the manager's records.",
+    )
     delete: list[str] = Field(default=[], examples=[["rules/blog", "apps/blog"]])
     note: Note = ""
     dry_run: DryRun = False
@@ -75,6 +106,9 @@ class AppliedChange(Model):
     generation: int = Field(examples=[42], description="The present one if nothing was stored.")
     changed: list[ChangedRecord]
     unchanged: int = Field(examples=[0], description="Records that were as wanted already.")
+    orphaned: list[str] = Field(
+        examples=[[]], description="The manager's records that the change omits, without `prune`."
+    )
     advice: list[str] = Field(examples=[[]], description="What is allowed, but may not be meant.")
     dry_run: DryRun
     rollout: RolloutView | None = Field(

@@ -226,19 +226,7 @@ class TenantsApi:
 
     async def _put(self, call: Call) -> Reply:
         wanted: TenantWrite = call.body
-        plugins = None if wanted.plugins is None else tuple(sorted({*wanted.plugins}))
-        tenant = Tenant(
-            tenant=_name(call),
-            apps=wanted.apps,
-            routes=wanted.routes,
-            plugins=plugins,
-            hostnames=wanted.hostnames,
-            networks=read_networks(wanted.networks),
-            quotas=read_quotas(wanted.quotas),
-        )
-        if wanted.suspended and tenant.tenant == DEFAULT_TENANT:
-            fix = "suspend its apps one by one"
-            raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+        tenant = tenant_of(_name(call), wanted)
 
         def make(current: Record | None) -> Tenant:
             suspended = wanted.suspended
@@ -251,6 +239,23 @@ class TenantsApi:
     async def _delete(self, call: Call) -> Reply:
         name = _name(call)
         return await self._records.delete(call, tenant_key(name), {"tenant": name})
+
+
+def tenant_of(name: str, wanted: TenantWrite) -> Tenant:
+    """Return the record for a request body. Raises BadBody."""
+    if wanted.suspended and name == DEFAULT_TENANT:
+        fix = "suspend its apps one by one"
+        raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+    return Tenant(
+        tenant=name,
+        apps=wanted.apps,
+        routes=wanted.routes,
+        plugins=None if wanted.plugins is None else tuple(sorted({*wanted.plugins})),
+        hostnames=wanted.hostnames,
+        networks=read_networks(wanted.networks),
+        quotas=read_quotas(wanted.quotas),
+        suspended=bool(wanted.suspended),
+    )
 
 
 def _name(call: Call) -> str:

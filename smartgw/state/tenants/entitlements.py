@@ -10,7 +10,7 @@ from typing import Any
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused, authorship
-from smartgw.state.records import App, subject_of
+from smartgw.state.records import App, RecordKind, kind_of, subject_of
 from smartgw.state.rule_records import RulesHead, rules_key
 from smartgw.state.tenants.usage import Ledger, tenants_touched
 from smartgw.tenants.quotas import QUOTAS, Quota, exceeded_message
@@ -55,11 +55,12 @@ class Entitlements:
         """Raise ChangeRefused unless each tenant may have what a change gives it."""
         ruled: set[str] = set()
         grown: set[str] = set()
+        deleted: list[Secret | Tenant] = []
         for key, record in change.items():
             before = desired.record(key)
             if isinstance(record, App) and record.hostnames:
-                tenant = desired.record(tenant_key(record.belongs_to))
-                if isinstance(tenant, Tenant) and tenant.hostnames is not None:
+                tenant = _tenant_after(desired, change, record.belongs_to)
+                if tenant.hostnames is not None:
                     check_hostnames(desired, record, tenant, tenant.hostnames)
             if isinstance(record, RulesHead) or _brings_rules(desired, record):
                 assert isinstance(record, RulesHead | App)
@@ -68,10 +69,14 @@ class Entitlements:
                 if record.size > before.size:
                     grown.add(key)
             elif record is None and isinstance(before, Secret | Tenant):
-                self._check_unused(desired.after(change)[0], before)
-        for name in sorted(tenants_touched(desired, change)):
-            self._check_quotas(desired, change, tenant_in(desired, name))
-        after = desired.after(change)[0] if ruled or grown else desired
+                deleted.append(before)
+        after = desired.after(change)[0] if ruled or grown or deleted else desired
+        for one in deleted:
+            self._check_unused(after, one)
+        # A tenant's own record adds no usage, and one change can have a thousand of them.
+        counted = {key: one for key, one in change.items() if kind_of(key) != RecordKind.TENANTS}
+        for name in sorted(tenants_touched(desired, counted)):
+            self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(ruled):
             _check_rules(after, app_id)
         for app_id in sorted(ruled.union(after.using(grown) if grown else ())):
@@ -100,6 +105,12 @@ class Entitlements:
 def tenant_in(desired: Desired, name: str) -> Tenant:
     """Return the record of a tenant, or the defaults if it has none."""
     found = desired.record(tenant_key(name))
+    return found if isinstance(found, Tenant) else Tenant(name)
+
+
+def _tenant_after(desired: Desired, change: StateChange, name: str) -> Tenant:
+    """Return the limits for a change, which are those it sets if it writes the tenant too."""
+    found = change.get(tenant_key(name), desired.record(tenant_key(name)))
     return found if isinstance(found, Tenant) else Tenant(name)
 
 

@@ -7,6 +7,7 @@ from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import authorship
 from smartgw.state.records import App, Record, app_key
 from smartgw.state.rule_records import RulesHead, RulesPart, ruled_app
+from smartgw.state.zone_records import is_inventory
 from smartgw.tenants.records import GatewayApart, Secret, Tenant
 
 
@@ -38,8 +39,11 @@ def note_tenants(desired: Desired, change: StateChange) -> None:
     """Note whose records a call of the API writes, so that it waits for their gateways only."""
     if (by := authorship()) is not None:
         for key, record in change.items():
-            # The rules of a new app are its tenant's too.
-            new_app = change.get(app_key(ruled_app(key) or ""))
+            if is_inventory(key):
+                continue
+            # The rules and domains of a new app are its tenant's too.
+            app_id = record.app_id if isinstance(record, DomainClaim) else ruled_app(key)
+            new_app = change.get(app_key(app_id or ""))
             for one in (desired.record(key), new_app or record):
                 if one is not None:
                     by.tenants.update(tenants_of(desired, one) or (None,))

@@ -72,7 +72,7 @@ def test_one_fault_stores_nothing(both: list[Gateway], run: Run) -> None:
     nothing is left to undo (decK 664), and no change goes unreported (decK 1840).
     """
     Path("a.json").write_text(json.dumps({"apps": {f"a{n}": {"limit": 0} for n in range(30)}}))
-    Path("b.toml").write_text('delete = ["zones/x"]\n[apps.fine]\n[rules.nobody]\n')
+    Path("b.toml").write_text('delete = ["keys/x"]\n[apps.fine]\n[rules.nobody]\n')
     code, text = run("apply .")
     assert (code, text.count("a.json:1: /apps/a")) == (1, 30)
     assert "b.toml:3: /rules/nobody: no app nobody" in text

@@ -29,6 +29,7 @@ from smartgw.domains.life import EXPIRES, ClaimState
 from smartgw.rollouts.core.progress import RolloutState
 from smartgw.rollouts.rollout import rollout_in
 from smartgw.routing.policy import AppState
+from smartgw.routing.reserved import Reserved
 from smartgw.state.desired import Desired
 from smartgw.state.domain_records import DomainClaim
 from smartgw.state.durable import ChangeRefused
@@ -370,7 +371,7 @@ class RandomWrites(RuleBasedStateMachine):
 
     @rule(change=CHANGES, path=PATHS)
     def operator_writes(self, change: Change, path: str) -> None:
-        for key, content in read_document(ChangeWrite(**change)).wanted.items():
+        for key, content in read_document(ChangeWrite(**change), Reserved()).wanted.items():
             self.note_grant(key, content)
         self.run(self.submit(OPERATOR, change, path), by_operator=True)
 

@@ -1,0 +1,71 @@
+"""Verified domains in changes, against a real bucket (contract 16.2, 16.21)."""
+
+from typing import Any
+
+from smartgw.domains.life import ClaimState
+from smartgw.routing.policy import AppState
+from smartgw.state.records import kind_of
+from tests.support.state_stores import Gateways
+from tests.support.tenant_writes import OK, OPERATOR, TenantWrites
+
+DOMAIN = "www.example.org"
+
+
+def files(**domain: str) -> dict[str, Any]:
+    apps = {name: {"tenant": "acme"} for name in ("old", "new")}
+    return {"manager": "site", "prune": True, "apps": apps, "domains": {DOMAIN: domain}}
+
+
+async def verified(gateways: Gateways) -> TenantWrites:
+    writes = TenantWrites(await gateways.add())
+    assert await writes.apply("acme", files(app="old")) == OK
+    await writes.check_domains()
+    assert writes.serving(DOMAIN) == set()
+    writes.proofs.add((DOMAIN, "old"))
+    await writes.check_domains()
+    assert writes.serving(DOMAIN) == {"old"}
+    return writes
+
+
+async def test_applying_a_verified_domain_again_stores_nothing(gateways: Gateways) -> None:
+    """The manager also needs no kind of record that the previous version cannot read."""
+    writes = await verified(gateways)
+    generation = writes.desired.generation
+    assert await writes.apply("acme", files(app="old")) == OK
+    assert writes.desired.generation == generation
+    assert {*map(kind_of, writes.desired.records)} == {"apps", "domains", "zoneparts"}
+
+
+async def test_a_domain_moves_and_moves_back(gateways: Gateways) -> None:
+    """It stays verified in both directions, and `from` can stay in the file."""
+    writes = await verified(gateways)
+    moved = files(app="new", **{"from": "old"})
+    assert await writes.apply("acme", moved) == OK
+    assert writes.serving(DOMAIN) == {"new"}
+    generation = writes.desired.generation
+    assert await writes.apply("acme", moved) == OK
+    assert writes.desired.generation == generation
+    assert await writes.roll_back("acme", generation) == OK
+    assert writes.serving(DOMAIN) == {"old"}
+
+
+async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
+    """Neither from another tenant, nor from a suspended app."""
+    writes = await verified(gateways)
+    theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": "old"}}}
+    assert await writes.apply("beta", theft) != OK
+    await writes.set_state("old", AppState.SUSPENDED)
+    move = {"domains": {DOMAIN: {"app": "new", "from": "old"}}}
+    assert await writes.apply("acme", move) == "not_allowed"
+    assert await writes.apply("acme", {"delete": [f"domains/old/{DOMAIN}"]}) == "not_allowed"
+    assert writes.desired.holder(DOMAIN) == "old"
+
+
+async def test_a_rollback_does_not_verify_a_domain(gateways: Gateways) -> None:
+    """The proof may be gone by then."""
+    writes = await verified(gateways)
+    assert await writes.apply(OPERATOR, {"delete": [f"domains/old/{DOMAIN}"]}) == OK
+    assert await writes.roll_back(OPERATOR, writes.desired.generation) == OK
+    claim = writes.desired.claim(DOMAIN, "old")
+    assert claim is not None
+    assert claim.state is ClaimState.PENDING
