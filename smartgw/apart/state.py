@@ -118,7 +118,10 @@ def _with_refusals(
         one.model_copy(update={"since": one.since or min(since, one.generation)})
         for one in state.refused
     ]
-    wanted = state.wanted_generation
     if refusal is not None:
-        refused, wanted = [refusal, *refused][:MAX_REFUSALS], max(wanted, refusal.generation)
-    return state.model_copy(update={"refused": tuple(refused), "wanted_generation": wanted})
+        refused = [refusal, *refused][:MAX_REFUSALS]
+        if refusal.generation > state.wanted_generation:
+            # The version of a refused bundle is unknown, because its content is not trusted.
+            wanted = {"wanted_generation": refusal.generation, "wanted_version": ""}
+            state = state.model_copy(update=wanted)
+    return state.model_copy(update={"refused": tuple(refused)})

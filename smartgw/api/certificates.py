@@ -1,5 +1,6 @@
 """The API's operations on certificates: list, order and upload (contract 9)."""
 
+import base64
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -11,11 +12,13 @@ from smartgw.api.audit import Audit
 from smartgw.api.forms.base import Model, Time
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.records import not_stored
+from smartgw.probes.core.findings import fingerprint
 from smartgw.routing.names import canonical_hostname
 from smartgw.state.durable import Conflict, StateUnavailable
 
 if TYPE_CHECKING:
     from smartgw.certificates.orders import CertificateOrders
+    from smartgw.certificates.records import CertificateRecord
 
 
 _MOST_CHARACTERS, _MOST_OF_KEY = 24_000, 4_096
@@ -198,7 +201,9 @@ class CertificateControl:
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
         wanted: CertificateWrite = call.body
         try:
-            await self._orders().bring(name, wanted.certificate.encode(), wanted.key.encode())
+            before, after = await self._orders().bring(
+                name, wanted.certificate.encode(), wanted.key.encode()
+            )
         except CertificateRefused as refused:
             message = f"{refused}; {REMEDIES[refused.fault]}"
             more = {"fault": refused.fault.value}
@@ -208,9 +213,25 @@ class CertificateControl:
             raise ApiError(409, "conflict", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
-        await self._note(call, "certificate.replace", name)
+        await self._note(call, "certificate.replace", name, _audited(before), _audited(after))
         return Reply(None, 204)
 
-    async def _note(self, call: Call, action: str, name: str) -> None:
+    async def _note(
+        self, call: Call, action: str, name: str, before: object = None, after: object = None
+    ) -> None:
         subject = {"certificate": name}
-        await self._audit.note(call.service, call.request_id, action, subject, None, None)
+        await self._audit.note(call.service, call.request_id, action, subject, before, after)
+
+
+def _audited(record: "CertificateRecord | None") -> dict[str, object] | None:
+    """Return what identifies a certificate in the audit log. The private key is left out."""
+    if record is None or not record.chain:
+        return None
+    leaf = record.chain.partition("-----END")[0].partition("CERTIFICATE-----")[2]
+    return {
+        "names": list(record.names),
+        "sha256": fingerprint(base64.b64decode(leaf)),
+        "not_before": rfc3339(record.not_before),
+        "not_after": rfc3339(record.not_after),
+        "by_operator": record.by_operator,
+    }

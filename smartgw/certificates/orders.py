@@ -471,9 +471,12 @@ class CertificateOrders:
         self._resume(self._tenant(site))
         return True
 
-    async def bring(self, name: str, chain: bytes, key: bytes) -> None:
+    async def bring(
+        self, name: str, chain: bytes, key: bytes
+    ) -> tuple[CertificateRecord | None, CertificateRecord]:
         """Store an operator's certificate for a hostname, which replaces the ordered one.
 
+        Return the previous record, if there was one, and the new record.
         Raises CertificateRefused, Conflict, StateUnavailable.
         """
         record_key, site = certificate_key(name), self._site(name)
@@ -491,6 +494,7 @@ class CertificateOrders:
             by_operator=True,
         )
         await self._bucket.write(record_key, record.encode(), self._bucket.revision(record_key))
+        return None if known is None else known.record, record
 
     async def listed(self) -> list[dict[str, Any]]:
         """Return all present and planned certificates, sorted by name."""

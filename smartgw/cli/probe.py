@@ -12,6 +12,7 @@ from smartgw.cli import progress
 from smartgw.cli.endpoint import GATEWAY, WHERE, ask_any, done, endpoints
 from smartgw.cli.layout import beside, listing, tell
 from smartgw.cli.parser import argument, checked
+from smartgw.probes.addresses import resolver_error
 from smartgw.probes.core.findings import ProbeTicket, result_of
 from smartgw.probes.look import MAX_ADDRESSES, look
 from smartgw_hosts.resolver import system_lookup
@@ -69,19 +70,17 @@ def run(args: argparse.Namespace) -> int:
         ticket = replace(ticket, https=place.scheme == "https", port=_PORTS[place.scheme])
     ticket = replace(ticket, port=place.port or ticket.port)
     with progress.waiting(f"asking {ticket.hostname} ..."):
-        result = asyncio.run(_probe(ticket, args.address or _addresses(ticket.hostname)))
+        result = asyncio.run(_probe(ticket, args.address))
     tell(result, _lines(ticket, result), as_json=args.json)
     return int(result["state"] != "verified")
 
 
-def _addresses(hostname: str) -> Sequence[str]:
-    try:
-        return system_lookup(hostname)[:MAX_ADDRESSES]
-    except OSError:
-        return ()
-
-
-async def _probe(ticket: ProbeTicket, addresses: Sequence[str]) -> dict[str, Any]:
+async def _probe(ticket: ProbeTicket, addresses: Sequence[str] | None) -> dict[str, Any]:
+    if not addresses:
+        try:
+            addresses = system_lookup(ticket.hostname)[:MAX_ADDRESSES]
+        except OSError as error:
+            return result_of(ticket, (), resolver_error(error))
     for pause in (0, _SPREAD_SECONDS):
         await asyncio.sleep(pause)
         result = result_of(ticket, await asyncio.gather(*(look(ticket, ip) for ip in addresses)))

@@ -18,7 +18,7 @@ class DomainsConfig(Section):
         max_length=8,
         examples=[["10.0.0.53:53"]],
         description="Resolvers that find the name servers of a domain, and must also have its "
-        "record. They should validate DNSSEC. By default the system's.",
+        "record. They should validate DNSSEC. Probes use them too. By default the system's.",
     )
     networks: Networks = Field(
         default=(),

@@ -76,6 +76,11 @@ class ProofFinding:
 PROVEN: Final = ProofFinding(ProofVerdict.PROVEN)
 
 
+_WRONG_FILE: Final = ProofFinding(
+    ProofVerdict.GONE, ProofFault.HTTP_ANSWER, "200 with another content"
+)
+
+
 def _gone(reason: ProofFault, seen: str = "") -> ProofFinding:
     return ProofFinding(ProofVerdict.GONE, reason, seen)
 
@@ -314,7 +319,7 @@ class FileLook:
         if answer.status != 200:
             return _gone(ProofFault.HTTP_ANSWER, str(answer.status))
         if len(answer.body) > MAX_FILE_BYTES or answer.body.rstrip() != self._content:
-            return _gone(ProofFault.HTTP_ANSWER, "200 with another content")
+            return _WRONG_FILE
         return PROVEN
 
     def _redirect(self, location: str) -> ProofFinding | None:
@@ -360,8 +365,16 @@ def best(
             return kind, finding
     if proof is not None and proof in findings:
         return proof, findings[proof]
-    rank = list(ProofFault)
-    return min(findings.items(), key=lambda found: rank.index(found[1].reason or rank[-1]))
+    return min(findings.items(), key=lambda found: _rank(found[1]))
+
+
+def _rank(finding: ProofFinding) -> float:
+    """Order findings by how much they help the tenant, starting with the most helpful."""
+    order = list(ProofFault)
+    if finding == _WRONG_FILE:
+        # This is evidence that the tenant tried the file, while a missing record shows no attempt.
+        return order.index(ProofFault.NO_CNAME) - 0.5
+    return order.index(finding.reason or order[-1])
 
 
 def verdict_of(verdicts: Iterable[ProofVerdict], quorum: int) -> ProofVerdict:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.load import Settings, split_host_port
+from smartgw.probes.addresses import addresses_of
 from smartgw.probes.core.findings import ANY_LABEL, ProbeTicket, Sighting, result_of
 from smartgw.probes.core.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
 from smartgw.probes.core.queue import Probed, ProbeQueue
@@ -175,13 +176,11 @@ class Probes:
             probed.due = float("inf") if fits else time.monotonic() + probed.pause
 
     async def _probe(self, hostname: str) -> dict[str, Any]:
-        try:
-            found = await self._resolver.resolve(hostname)
-        except OSError:
-            found = ()
+        resolvers = [*map(split_host_port, self._gateway.settings.domains.resolvers)]
+        found, error = await addresses_of(hostname, resolvers, self._resolver)
         ticket = await self.ticket(hostname)
         looks = (self._look(ticket, address) for address in found[:MAX_ADDRESSES])
-        return result_of(ticket, await asyncio.gather(*looks))
+        return result_of(ticket, await asyncio.gather(*looks), error)
 
     async def _look(self, ticket: ProbeTicket, address: str) -> Sighting:
         # A tenant's DNS could name any of our machines.

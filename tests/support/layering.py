@@ -41,6 +41,7 @@ DOES_IO = {
     *("smartgw.installation", "smartgw.native"),
     "smartgw.plugins.interpreter",
     *("smartgw.probes.core.answer", "smartgw.probes.look", "smartgw.probes.service"),
+    "smartgw.probes.addresses",
     *("smartgw.rollouts.leader", "smartgw.rollouts.lease"),
     *("smartgw.rollouts.participant", "smartgw.rollouts.service"),
     "smartgw.processes",

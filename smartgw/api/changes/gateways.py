@@ -35,7 +35,9 @@ class ReportingGateway(Model):
     generation: int | None = Field(examples=[42], description="All up to this one is in force.")
     version: str | None = Field(examples=[_VERSION], description="Of the records in force.")
     wanted_generation: int | None = Field(examples=[42])
-    wanted_version: str | None = Field(examples=[_VERSION])
+    wanted_version: str | None = Field(
+        examples=[_VERSION], description="null if the gateway has refused that generation's bundle."
+    )
     last_good_version: str | None = Field(examples=[_VERSION], description="Without a refusal.")
     counts: dict[str, int] = Field(examples=[{"apps": 12}], description="Records by kind.")
     refused: list[RefusedGeneration]
@@ -116,7 +118,7 @@ class GatewaysApi:
             "generation": generation,
             "version": state and state.version,
             "wanted_generation": state and state.wanted_generation,
-            "wanted_version": state and state.wanted_version,
+            "wanted_version": (state and state.wanted_version) or None,
             "last_good_version": state and state.last_good_version,
             "counts": {} if state is None else dict(state.counts),
             "refused": [one.model_dump(exclude={"since"}) for one in refused],

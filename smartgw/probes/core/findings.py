@@ -56,10 +56,17 @@ def fingerprint(der: bytes) -> str:
     return sha256(der).hexdigest()
 
 
-def result_of(ticket: ProbeTicket, sightings: Sequence[Sighting]) -> dict[str, Any]:
-    """Return the result of a probe as JSON values. Without sightings, the DNS had no address."""
+def result_of(
+    ticket: ProbeTicket, sightings: Sequence[Sighting], resolver_error: str = ""
+) -> dict[str, Any]:
+    """Return the result of a probe as JSON values.
+
+    Without sightings, the DNS had no address, unless there is a `resolver_error`.
+    """
     found = [(one.address, *finding) for one in sightings for finding in _findings(ticket, one)]
-    if not sightings:
+    if resolver_error:
+        found = [("", "resolver_failed", "an answer from the resolver", resolver_error)]
+    elif not sightings:
         found = [("", "no_address", "an address in the DNS", "none")]
     if ticket.https and ticket.certificate is None and not any(one.trusted for one in sightings):
         found.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))

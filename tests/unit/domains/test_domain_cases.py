@@ -96,6 +96,28 @@ def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
     assert found.reason is ProofFault.HTTP_ANSWER
 
 
+@pytest.mark.parametrize(
+    ("status", "txt", "reason"),
+    [
+        (200, ProofFault.NOTHING_THERE, ProofFault.HTTP_ANSWER),
+        (404, ProofFault.NOTHING_THERE, ProofFault.NO_CNAME),
+        (200, ProofFault.ALTERED, ProofFault.ALTERED),
+    ],
+)
+def test_a_wrong_file_is_reported_before_missing_records(
+    status: int, txt: ProofFault, reason: ProofFault
+) -> None:
+    """7.4: a tenant who cannot change the DNS learns what is wrong with the file."""
+    file = proof_file("shop.example.com", "token", "shop").take(HttpAnswer(status, body=b"wrong"))
+    assert file is not None
+    findings = {
+        DomainProof.TXT: ProofFinding(ProofVerdict.GONE, txt),
+        DomainProof.CNAME: ProofFinding(ProofVerdict.GONE, ProofFault.NO_CNAME),
+        DomainProof.FILE: file,
+    }
+    assert best(findings, None)[1].reason is reason
+
+
 def test_the_proof_that_was_there_decides() -> None:
     """7.4: a web server that is down says nothing of a TXT record that is gone."""
     gone = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)

@@ -1,0 +1,13 @@
+"""What a remote gateway reports after it has refused a bundle (contract 16.8)."""
+
+from smartgw.apart.state import _with_refusals
+from smartgw.problems.report import ReportedRefusal, StateReport
+
+
+def test_the_wanted_version_belongs_to_the_wanted_generation() -> None:
+    state = StateReport(generation=29, version="v29", wanted_generation=29, wanted_version="v29")
+    for refused, expected in ((30, (30, "")), (20, (29, "v29"))):
+        report = _with_refusals(state, ReportedRefusal(generation=refused, reason="bad", detail=""))
+        assert report is not None
+        assert (report.wanted_generation, report.wanted_version) == expected
+        assert report.version == "v29"
