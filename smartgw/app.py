@@ -759,7 +759,7 @@ class SmartGateway:
         uses_domains = difference.domains or difference.probers or self._domains is not None
         if uses_domains and self.domains is not None:
             self.domains.follow(desired, difference)
-        for part in (self._certificates, self.rollouts, self.probes):
+        for part in (self._certificates, self.rollouts, self.probes, self._watch):
             if part is not None:
                 part.follow(desired, difference)
 

@@ -9,10 +9,12 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import version
 from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
+from smartgw.changes.effects import app_change
 from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_readable
 from smartgw.config.load import Settings
 from smartgw.nameserver import Nameserver
@@ -26,6 +28,7 @@ from smartgw.problems.history import Course, ProblemHistory
 from smartgw.problems.hosts import HostWatch
 from smartgw.problems.judge import judge
 from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.problems.regressions import WATCH_SECONDS, RegressionWatch
 from smartgw.problems.report import (
     REPORT_SECONDS,
     REPORTS,
@@ -46,7 +49,7 @@ from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.tunnels import TunnelPlace
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.durable import DurableState
 from smartgw.state.records import FORMS, App
 from smartgw.status import Facts
@@ -170,6 +173,8 @@ class ProblemWatch:
         self.requests = RequestBook()
         self._history = ProblemHistory()
         self.traffic = TrafficWatch(time.monotonic())
+        self._regressions = RegressionWatch(time.monotonic(), self.traffic.minute, self._tenant_of)
+        self._applied = gateway.acceptance.desired
         self.apps = AppCounts(self._tenant_of)
         self._bus = None if make_bus is None else make_bus(self._on_bus)
         self.usage = UsageLedger(settings, self._bus)
@@ -219,6 +224,23 @@ class ProblemWatch:
             self.report_now(leaving=True)
         if self._bus is not None:
             await self._bus.stop()
+
+    def follow(self, desired: Desired, difference: StateDifference) -> None:
+        """Watch the apps of newly applied changes for errors."""
+        before = self._applied
+        self._applied = desired
+        now = time.monotonic()
+        oldest = time.time() - WATCH_SECONDS
+        for revision, keys in sorted(difference.written.items()):
+            # Without a revision, the change is unknown and cannot be rolled back.
+            for key in keys if revision else ():
+                stored = desired.stored(key)
+                # A gateway that starts reads all records as if they had just been written.
+                if stored is not None and stored.time < oldest:
+                    continue
+                change = app_change(key, before, desired, revision + desired.lift)
+                if change is not None and not self._gateway.acceptance.holds_back(key):
+                    self._regressions.changed(change, now)
 
     # ---- what operators read ----
 
@@ -355,6 +377,7 @@ class ProblemWatch:
         self.requests.add(traffic.wrong)
         classes = self._figures.counters.requests
         self.traffic.add(traffic, now, (sum(classes), classes[5]))
+        self._regressions.add(traffic, self._gateway.settings.base_domains, now)
         self.apps.add(traffic, self._is_registered)
         self.usage.add(traffic.calls, traffic.tenants)
         await self._follow_clusters()
@@ -442,6 +465,8 @@ class ProblemWatch:
             return window if app is None or app.limit is None else app.limit
 
         yield from self.traffic.faults(now, limit_of, suspended, self.requests.last_cause)
+        authors = cache(self.changes.authors)
+        yield from self._regressions.faults(now, lambda generation: authors().get(generation, ""))
         yield from self._shadowed(desired)
         yield from self._unreachable()
         counters = self._figures.counters

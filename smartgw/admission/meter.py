@@ -77,10 +77,18 @@ class Meter:
         """The time of the last charge, in Unix microseconds of the clock that counts."""
         return self._wall if self.store is None else self.store.now
 
-    def charge_here(self, budgets: Sequence[Budget]) -> ChargeOutcome:
-        """Charge the budgets in this process only, for operations that work without the store
-        (6.6).
-        """
+    async def charge_with_fallback(self, budgets: Sequence[Budget]) -> ChargeOutcome:
+        """Charge as `charge` does, but in this process only if the store is unavailable (6.6)."""
+        store = self.store
+        if store is None:
+            return await self.charge(budgets)
+        future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
+        checks = [check_of(budget, store.prefix) for budget in budgets]
+        if store.ask(checks, _answered, future, _tenant_of(budgets)):
+            wait, results = await future
+            if wait != BROKEN:
+                self._count(wait)
+                return outcome(budgets, wait, results)
         return self._memory.charge(budgets, *_now())
 
     def _told(self, asked: tuple[Then, Any], wait: int, results: Sequence[int]) -> None:

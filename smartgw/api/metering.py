@@ -128,11 +128,8 @@ class Metering:
             self._charge_service(request, caller, 1)
             return
         budgets = (self._of_address(request, 1),)
-        meter = self._meter()
-        outcome = await meter.charge(budgets)
-        if not isinstance(outcome, Charged | Refused):
-            # Nothing is given away, so it need not wait for the store (6.6).
-            outcome = meter.charge_here(budgets)
+        # Nothing is given away, so it need not wait for the store (6.6).
+        outcome = await self._meter().charge_with_fallback(budgets)
         if isinstance(outcome, Charged | Refused):
             request[LEFT] = self._told(outcome.left)
         if isinstance(outcome, Refused):

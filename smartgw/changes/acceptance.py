@@ -19,6 +19,7 @@ from smartgw.config.load import Settings
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.problems.report import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.state.desired import Desired, Skipped, StateDifference
+from smartgw.state.durable import without_authorship
 from smartgw.state.records import subject_of
 from smartgw.state.rule_records import RULES, RulesHead, ruled_app
 from smartgw.state.vault import Vault, make_vault, sealed_by
@@ -186,7 +187,8 @@ class Acceptance:
             difference |= self._unapplied
         # After an error of ours, the ACK of the next change would cover this one too.
         self._unapplied = difference
-        self._on_change(self.desired, difference)
+        with without_authorship():
+            self._on_change(self.desired, difference)
         self._unapplied = None
         self._due.set()
 

@@ -149,7 +149,8 @@ async def last_changes(durable: DurableState) -> Sequence[ReportedChange]:
 
 
 def _reported(write: PastWrite, lift: int) -> ReportedChange | None:
-    if write.by is None:
+    # Older versions attributed a prober record to the API call during which it was written.
+    if write.by is None or kind_of(write.key) == RecordKind.PROBERS:
         return None
     cluster, _, gateway = write.by.gateway.partition("/")
     more = f" and {write.place - 1} more" if write.place > 1 else ""

@@ -26,7 +26,14 @@ from smartgw.domains.public_suffixes import is_public_suffix, registered
 from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.domain_records import MAX_SEEN, DomainClaim, DomainProber, Look, domain_key
-from smartgw.state.durable import Conflict, DurableState, NameTaken, StateUnavailable, authorship
+from smartgw.state.durable import (
+    Conflict,
+    DurableState,
+    NameTaken,
+    StateUnavailable,
+    authorship,
+    without_authorship,
+)
 from smartgw.state.records import app_key
 from smartgw.state.tenants.ownership import suspended_holder
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -203,7 +210,8 @@ class DomainWatcher:
                 for key in self._of_app[app_id]:
                     self._plan(key, SOONEST)
         if (self._watched or self._untaken) and self._task is None:
-            self._task = asyncio.create_task(self._run(), name="domains")
+            with without_authorship():
+                self._task = asyncio.create_task(self._run(), name="domains")
 
     def _take(self, key: str, desired: Desired) -> None:
         stored = desired.stored(key)

@@ -116,6 +116,7 @@ class ForwardAuthPlugin(Plugin):
         assert isinstance(result, PluginAnswer)
         named = [(name_as_read(line[: line.index(b":")]), line) for line in result.lines]
         if not 200 <= result.status < 300:
+            routed.login_failed = result.status >= 500
             lines = [
                 line
                 for name, line in named

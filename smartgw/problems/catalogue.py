@@ -83,7 +83,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.CLUSTER_UNREACHABLE: _Text(
         CRITICAL,
         "{cluster} does not answer: {gateways} ({why}).",
-        "Writes to {apps} get 502. Reads go to other clusters' hosts.{counts}",
+        "Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
         "On its machines ({addresses}): systemctl status 'smartgw@*'",
     ),
     ProblemId.CONFIG_REJECTED: _Text(
@@ -145,6 +145,13 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{count:,} messages on the bus had a wrong key or signature in the last minute.",
         "They are ignored.",
         "The log of the gateway names the hosts. Restrict access to the bus.",
+    ),
+    ProblemId.CHANGE_FAILING: _Text(
+        CRITICAL,
+        "Requests to {app} began to fail with the change of generation {generation}{author}: "
+        "{failed:,} of {requests:,} in the last minute.",
+        "Clients get {status} {reason} from the gateway.",
+        "{later}To undo the change: smartgw rollback {generation}",
     ),
     ProblemId.CHANGE_REFUSED: _Text(
         WARNING,
@@ -221,7 +228,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.ISSUER_DOWN: _Text(
         WARNING,
         "The keys of a token issuer cannot be read: {why}.",
-        "Known keys stay in force. Tokens with newer keys are refused.",
+        "{effect}",
         "Make the issuer's key set readable again.",
     ),
     ProblemId.LIMIT_REACHED: _Text(
@@ -231,9 +238,9 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{next}",
     ),
     ProblemId.LIMITER_DOWN: _Text(
-        CRITICAL,
+        WARNING,
         "The store of the rate limits is down: {why}.",
-        "{processes} count alone, so clients may send more. DNS queries of sessions get 503.",
+        "{processes} count alone, so clients may send more. {effect}",
         "{next}",
     ),
     ProblemId.LOGS_DROPPED: _Text(
@@ -251,7 +258,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.PLUGIN_FAILING: _Text(
         CRITICAL,
         "{what} of {app} failed for {failed:,} of {requests:,} requests of the last minute.",
-        "These clients get 503.",
+        "These clients get a 5xx error.",
         "{next}",
     ),
     ProblemId.PORTS_EXHAUSTED: _Text(

@@ -119,6 +119,10 @@ class ChangeLog:
         ]
         return [*islice(found, most)], len(found)
 
+    def authors(self) -> dict[int, str]:
+        """Return who made each kept change of the shared state, by generation."""
+        return {change.generation: change.author for _, change in self._kept if change.generation}
+
     def of_request(self, request_id: str) -> list[ReportedChange]:
         """Return the changes that a request made, the oldest first."""
         return [change for _, change in self._kept if change.request_id == request_id]

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
+from zlib import crc32
 
 from smartgw.problems.requests import WrongRequest
 from smartgw.table_quota import TableQuota
@@ -11,6 +12,8 @@ from smartgw.table_quota import TableQuota
 MAX_KEYS: Final = 1000
 """Rows of one tenant in each table of `TrafficCounts`, between two reports."""
 MAX_WRONG: Final = 5000
+_SECTION_BITS: Final = 1024
+_SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
 UNKNOWN: Final = "(unknown)"
 OTHER: Final = "(other)"
@@ -74,6 +77,7 @@ class TrafficCounts:
         calls: requests, units, and tokens of input, cached input and output, by `CallKey`. Only of
             apps whose records speak of callers or costs.
         wrong: the last requests that went wrong. `add` leaves them out.
+        sections: by app id, the `section_bit` of some served requests.
         sides: the requests for apps in rollouts, and those that went wrong, by `SideKey`.
         tenants: the tenant of each counted app. It stays empty if there is only one tenant.
         quotas: the rows that each tenant holds, by the name of the table.
@@ -86,6 +90,7 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
+    sections: dict[str, int] = field(default_factory=dict)
     sides: dict[SideKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)
@@ -107,6 +112,11 @@ class TrafficCounts:
             ms = int(duration * 1000)
             bucket = (ms * ms).bit_length()
             host.times[bucket] = host.times.get(bucket, 0) + 1
+
+    def serve(self, app_id: str, sections: int) -> None:
+        """Record the `section_bit` of requests that an app has served."""
+        if app_id in self.sections or self._take_row("sections", app_id):
+            self.sections[app_id] = self.sections.get(app_id, 0) | sections
 
     def refuse(self, app_id: str, client: str, count: int = 1) -> None:
         """Count requests over the rate limit."""
@@ -151,6 +161,8 @@ class TrafficCounts:
             self.call(call, numbers)
         for side, numbers in other.sides.items():
             self.side(side, numbers[0], numbers[1])
+        for app_id, sections in other.sections.items():
+            self.serve(app_id, sections)
         for cluster, forwarded in other.forwards.items():
             self.forward(cluster, forwarded)
         for key, counts in other.hosts.items():
@@ -193,6 +205,12 @@ class TrafficCounts:
             return False
         quota.add(tenant)
         return True
+
+
+def section_bit(method: bytes, target: bytes) -> int:
+    """Return the bit that stands for a method and the first segment of a path in a bit set."""
+    segment = target[1:_SECTION_BYTES].partition(b"?")[0].partition(b"/")[0]
+    return 1 << (crc32(method + b"/" + segment) % _SECTION_BITS)
 
 
 def add_up(counts: dict[str, int], name: str, step: int) -> None:

@@ -22,6 +22,7 @@ class ProblemId(StrEnum):
     CERTIFICATE_MISSING = "certificate_missing"
     CLIENTS_LIMITED = "clients_limited"
     CLOCK_SKEW = "clock_skew"
+    CHANGE_FAILING = "change_failing"
     CHANGE_REFUSED = "change_refused"
     CLUSTER_UNREACHABLE = "cluster_unreachable"
     CLUSTER_KEY_PENDING = "cluster_key_pending"

@@ -24,6 +24,8 @@ SLOWER: Final = 3.0
 SLOWER_BY: Final = 250.0
 """... so many milliseconds above it."""
 FAILING: Final = 0.05
+MIN_PLUGIN_FAILURES: Final = 3
+"""Failures in a minute from which a plugin is reported, however little traffic its app has."""
 CALM: Final = 5.0
 """A client over its limit has stopped if none of its requests was refused for so long."""
 AT_ONCE: Final = 100
@@ -208,10 +210,10 @@ class TrafficWatch:
         total = app.total(everywhere=False)
         if app.refused and now - app.refused_at < CALM:
             yield _limited(app_id, app.refused, total.requests, limit_of(app_id))
+        yield from _plugins(app_id, app.errors, total.requests, cause_of)
         if total.requests >= LEAST:
             if total.failed >= FAILING * total.requests:
                 yield _failing(app_id, app, total)
-            yield from _plugins(app_id, app.errors, total.requests, cause_of)
             usual = self._usual.get(app_id, {})
             if sum(usual.values()) >= LEAST:
                 yield from _slow(app_id, app, total, median_ms(usual))
@@ -280,7 +282,8 @@ def _plugins(
 ) -> Iterator[PartFault]:
     """Yield a fault if a plugin fails for many requests of an app."""
     for reason, (what, step) in _PLUGINS.items():
-        if (failed := errors.get(reason, 0)) >= FAILING * requests:
+        failed = errors.get(reason, 0)
+        if failed >= FAILING * requests and (requests >= LEAST or failed >= MIN_PLUGIN_FAILURES):
             cause = cause_of(reason, app_id)
             advice = f"Last cause: {cause}. {step}" if cause else step
             facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}

@@ -26,6 +26,11 @@ RowKey = tuple[str, str | None]
 """App id and host id; None for all hosts. For errors, app id and reason."""
 
 
+def is_failure(reason: str) -> bool:
+    """Return whether a response of the gateway counts as a failed request of its app."""
+    return reason not in (Reason.RATE_LIMITED, Reason.HTTPS_REQUIRED)
+
+
 class RecentRows:
     """Rows of `width` numbers for each of the last steps, the first one a count.
 
@@ -95,7 +100,8 @@ class TrafficHistory:
     def add(self, step: TrafficCounts, requests: int, failed: int) -> Iterator[None]:
         """Add a step, and yield after each slice.
 
-        `requests` and `failed` are those of the whole gateway, 5xx being failed.
+        `requests` and `failed` are those of the whole gateway, 5xx being failed. The 4xx errors
+        that count as failed for an app are added to `failed`.
         """
         apps: dict[str, HostCounts] = {}
         whole = HostCounts()
@@ -111,8 +117,10 @@ class TrafficHistory:
         for (app_id, reason), count in step.errors.items():
             errors[app_id, reason] = (count,)
             reasons[_WHOLE, reason] = (reasons.get((_WHOLE, reason), (0,))[0] + count,)
-            if app_id in apps and reason != Reason.RATE_LIMITED:
+            if app_id in apps and is_failure(reason):
                 apps[app_id].failed += count
+                if ANSWERS[Reason(reason)].status < 500:
+                    failed += count
         for number, (app_id, counts) in enumerate(apps.items(), 1):
             rows[app_id, None] = _cells(counts)
             if number % SLICE == 0:

@@ -11,12 +11,14 @@ import os
 import platform
 import shutil
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from smartgw.config.load import Settings
-from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.problems.rising import Rising
 from smartgw.processes.parent import die_with
 from smartgw.scratch import ScratchFolder
 from smartgw.telemetry.counters import Counters
@@ -176,6 +178,7 @@ class CounterStore:
         self._kind: str = settings.store.kind if settings.store.servers else "memory"
         self._own: OwnStore | None = None
         self._missing = False
+        self._rejected = Rising()
         # No part of a server's URL is secret: a password has a file of its own.
         servers = (server.partition("://")[2] for server in settings.store.servers)
         self._where = ", ".join(servers) or "the gateway's own Valkey"
@@ -217,14 +220,20 @@ class CounterStore:
         away, why, remedy = counters.store_away, f"{self._where} does not answer", _RESTART
         if self._missing:
             away, why, remedy = self._workers, "there is none for several workers", _REMEDY
+        rejected = self._rejected.rise(counters.meter_unavailable, time.monotonic())
         if away:
+            effect = "Requests with a budget, such as DNS queries of sessions, would get 503."
+            if rejected:
+                effect = f"{rejected:,} requests with a budget got 503 in the last minute."
             facts = {
+                "effect": effect,
                 "why": why,
                 "processes": f"{away} of {processes} processes",
                 "next": remedy.format(where=self._where),
             }
             subject = Subject(SubjectKind.STORE, self._where)
-            yield PartFault(ProblemId.LIMITER_DOWN, facts, subject)
+            severity = Severity.CRITICAL if rejected else Severity.WARNING
+            yield PartFault(ProblemId.LIMITER_DOWN, facts, subject, severity, rejected)
 
     def status(self, counters: Counters) -> dict[str, Any]:
         """Return the section of the status."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.credentials import masked
 from smartgw.errors import Reason
-from smartgw.problems.counts import ANONYMOUS, UNKNOWN, TrafficCounts
+from smartgw.problems.counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
 from smartgw.problems.requests import MAX_PATH, SLOW, WrongRequest
 from smartgw.telemetry.outcomes import outcome_of
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
@@ -61,6 +61,7 @@ TARGET: Final = 5
 """Index of the request target, which may be the longest field of an entry."""
 _DURATION: Final = 1
 _CLIENT: Final = 2
+_METHOD: Final = 3
 _STATUS: Final = 7
 _APP: Final = 11
 _HOST: Final = 12
@@ -73,6 +74,9 @@ _COST: Final = 21
 _TENANT: Final = 22
 _CAUSE: Final = 23
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
+_AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
+_SECTION_SAMPLES: Final = 8
+"""Served requests of each batch whose section of the app is recorded."""
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
@@ -141,8 +145,18 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         upstream,
         _cost_of(exchange) if known else None,
         exchange.tenant,
-        exchange.detail if reason is not None and reason is Reason.AUTH_UNAVAILABLE else "",
+        _login_failure(exchange) if exchange.status >= 500 else "",
     )
+
+
+def _login_failure(exchange: "Exchange") -> str:
+    """Return how a login service made a request fail, or "" if none did."""
+    if exchange.reason is Reason.AUTH_UNAVAILABLE:
+        return exchange.detail
+    routed = exchange.routed
+    if routed is not None and routed.login_failed:
+        return f"the login service responded with {exchange.status}"
+    return ""
 
 
 def _cost_of(exchange: "Exchange") -> CallCost:
@@ -159,8 +173,12 @@ def _cost_of(exchange: "Exchange") -> CallCost:
 
 def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[Entry]]) -> None:
     """Count finished requests by app and host, and keep the last wrong ones of each kind."""
+    samples = _SECTION_SAMPLES
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
+        if status >= 500 and entry[_CAUSE]:
+            # The client got a login service's own 5xx, which is not an error of the app.
+            reason = _AUTH_UNAVAILABLE
         if reason is not None or status >= 500 or (duration >= SLOW and status != 101):
             kind = reason or ("app_error" if status >= 500 else "slow")
             if kind not in wrong:
@@ -176,6 +194,9 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         into.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
         if reason is not None:
             into.fail(app_id, reason)
+        elif samples and 0 < status < 400:
+            samples -= 1
+            into.serve(app_id, section_bit(entry[_METHOD], entry[TARGET]))
         if entry[_COST] is not None or reason in _UNKNOWN:
             _count_call(entry, into)
         if entry[_FORWARD] is not None and (cluster := entry[_CLUSTER]) is not None:
@@ -223,7 +244,7 @@ def wrong_request(kind: str, entry: Entry) -> WrongRequest:
         started=entry[0],
         seconds=entry[_DURATION],
         client=entry[_CLIENT],
-        method=entry[3].decode("latin-1"),
+        method=entry[_METHOD].decode("latin-1"),
         hostname=entry[4].decode("latin-1"),
         path=entry[TARGET].partition(b"?")[0][:MAX_PATH].decode("latin-1"),
         status=entry[_STATUS],

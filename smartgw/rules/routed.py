@@ -141,12 +141,13 @@ class Routed:
         operation: for a forward, the name of the format or the price that its sender gives.
         user: the user name that `basic_auth` has verified, or empty.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
+        login_failed: the response is a 5xx of the login service of `forward_auth`.
     """
 
     __slots__ = (
         *("added", "allow", "answer", "caller", "encoder", "found", "left", "most", "next_plugin"),
         *("deployed", "guarded", "guarded_in_response", "withheld"),
-        *("charged_app", "operation", "public_cors", "user"),
+        *("charged_app", "operation", "public_cors", "user", "login_failed"),
         *("plugins", "received", "seconds", "target", "told", "held", "upstream"),
     )
 
@@ -175,3 +176,4 @@ class Routed:
         self.operation = b""
         self.user = b""
         self.public_cors = False
+        self.login_failed = False

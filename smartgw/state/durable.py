@@ -3,7 +3,8 @@
 `store.py` implements it.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -53,6 +54,16 @@ def authorship() -> Authorship | None:
     """Return the call of the API that is being answered, or None in the background."""
     found = AUTHORSHIP.get()
     return None if found is None or found.ended else found
+
+
+@contextmanager
+def without_authorship() -> Iterator[None]:
+    """Keep writes, and tasks that are started here, from being attributed to the current call."""
+    token = AUTHORSHIP.set(None)
+    try:
+        yield
+    finally:
+        AUTHORSHIP.reset(token)
 
 
 def note_standing(desired: Desired, keys: Iterable[str]) -> None:

@@ -23,7 +23,7 @@ from smartgw.callers.tokens import Caller, Issuer, Refusal, Role, bearer, claime
 from smartgw.config.fields import AuthConfig
 from smartgw.config.values import is_keys_url
 from smartgw.http_client import fetch
-from smartgw.problems.problem import PartFault, ProblemId
+from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw_hosts.keyfile import open_at_once
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -224,9 +224,16 @@ class Credentials:
 
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
-        for source in self._sources.values():
-            if source.fault:
-                yield PartFault(ProblemId.ISSUER_DOWN, {"why": source.fault})
+        failing = [source for source in self._sources.values() if source.fault]
+        if not failing:
+            return
+        severity = Severity.WARNING
+        effect = "Known keys are still accepted. Tokens with newer keys are refused."
+        if keyless := [source.name for source in failing if source.content is None]:
+            severity = Severity.CRITICAL
+            effect = f"No key of {', '.join(keyless)} is known, so all of its tokens are refused."
+        facts = {"why": "; ".join(source.fault for source in failing), "effect": effect}
+        yield PartFault(ProblemId.ISSUER_DOWN, facts, severity=severity)
 
     @cached_property
     def page(self) -> PageSignIn:

@@ -6,11 +6,11 @@ There may be 100,000 apps. So they are looked at in slices, and only the rows sh
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Protocol, TypeVar
 
-from smartgw.errors import Reason
 from smartgw.problems.counts import HostCounts, median_ms
 from smartgw.problems.hosts import HostWatch
 from smartgw.problems.problem import Severity
 from smartgw.problems.traffic import TrafficWatch
+from smartgw.problems.traffic_history import is_failure
 from smartgw.state.desired import Desired
 from smartgw.state.records import App
 from smartgw_hosts.registry.records import HostRecord, HostState
@@ -106,7 +106,7 @@ class AppTable:
     def _failed(self, app_id: str) -> int:
         minute = self._traffic.minute(app_id)
         errors = minute.errors.items()
-        own = sum(count for reason, count in errors if reason != Reason.RATE_LIMITED)
+        own = sum(count for reason, count in errors if is_failure(reason))
         return minute.total().failed + own
 
 

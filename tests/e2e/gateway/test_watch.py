@@ -46,7 +46,10 @@ def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> 
         gone = listed("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
         path.write_bytes(list_text(own, gone))
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
-        assert f"Writes to {apps[2]} get 502" in gateway.problems()["cluster_unreachable"]["effect"]
+        assert (
+            f"Writes to {apps[2]} get 502 or 504"
+            in gateway.problems()["cluster_unreachable"]["effect"]
+        )
     finally:
         cluster.stop()
         cluster.nats.stop()

@@ -1,0 +1,211 @@
+"""The problems that a gateway reports about changes, login services and Redis (contract 17.8)."""
+
+import itertools
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+
+from smartgw_certs.local import new_authority
+from tests.support.dns.resolvers import Resolver, missing
+from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
+from tests.support.programs import run
+from tests.support.rollout_gateways import call
+from tests.support.servers import Nats, free_port
+from tests.support.upstreams import Upstream, each
+
+ONLY_API = {"routes": [{"name": "api", "match": [{"prefix": "/api"}]}]}
+ISSUER = "https://login.example"
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+    """A gateway with two workers that orders certificates, and whose Redis and issuer are down."""
+    folder = tmp_path_factory.mktemp("problems")
+    issuer = {
+        "issuer": ISSUER,
+        "audience": "smartgw",
+        "roles": ["session"],
+        "jwks_url": f"http://127.0.0.1:{free_port()}/keys",
+    }
+    resolver = Resolver(missing)
+    settings = {
+        "processes": {"workers": 2},
+        "listen": {"https": [f"127.0.0.1:{free_port()}"]},
+        "certs": {"authorities": ["local"]},
+        "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+        "domains": {"resolvers": [f"127.0.0.1:{resolver.address[1]}"]},
+        "store": {"servers": [f"valkey://127.0.0.1:{free_port()}"]},
+        "auth": {"issuer": [issuer]},
+        "rates": {"requests": 1_000_000},
+    }
+    with closing(resolver), Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        try:
+            yield cluster.gateway(settings)
+        finally:
+            cluster.stop()
+
+
+def new_app(gateway: Gateway, **fields: object) -> Host:
+    app_id = gateway.cluster.new_app()
+    write(gateway, f"apps/{app_id}", {"plain_http": True, **fields})
+    return gateway.cluster.host(app=app_id)
+
+
+def write(gateway: Gateway, path: str, body: object) -> int:
+    """Write a record, wait until every worker has applied it, and return its generation."""
+    answer = call(gateway, "PUT", f"{path}?wait=30", body)
+    assert answer.get("acked"), answer
+    return int(answer["generation"])
+
+
+def problem_of(gateway: Gateway, problem_id: str, host: Host) -> dict[str, Any] | None:
+    problems = call(gateway, "GET", "problems")["problems"]
+    found = (one for one in problems if one["id"] == problem_id and not one["resolved_at"])
+    return next((one for one in found if f" {host.app} " in one["message"]), None)
+
+
+def wait_for_problem(
+    gateway: Gateway, problem_id: str, host: Host, send: Callable[[], object]
+) -> dict[str, Any]:
+    """Keep sending requests until an app has a problem, and return the problem."""
+    found = []
+
+    def reported() -> bool:
+        for _ in range(5):
+            send()
+        if problem := problem_of(gateway, problem_id, host):
+            found.append(problem)
+        return bool(found)
+
+    wait_until(reported, what=gateway.problems)
+    return found[0]
+
+
+def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
+    """Serve a path until the gateway has counted it."""
+
+    def counted() -> bool:
+        gateway.ask(hostname, path)
+        hosts = call(gateway, "GET", f"traffic/{host.app}")["hosts"]
+        return any(one["host_id"] == host.host_id for one in hosts)
+
+    wait_until(counted)
+
+
+def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway) -> None:
+    """A scanner that meets the same rules at another app raises no alarm."""
+    broken = new_app(gateway)
+    scanned = new_app(gateway)
+    warm_up(gateway, broken, broken.hostname, "/items/1")
+    warm_up(gateway, scanned, scanned.hostname, "/api/1")
+    write(gateway, f"apps/{scanned.app}/rules", ONLY_API)
+    generation = write(gateway, f"apps/{broken.app}/rules", ONLY_API)
+    numbers = itertools.count()
+
+    def send() -> None:
+        for path in (f"/{next(numbers)}.php", f"/{next(numbers)}.env", "/api/2"):
+            gateway.ask(scanned.hostname, path)
+        assert gateway.ask(broken.hostname, "/items/2").status == 404
+        assert gateway.ask(broken.hostname, "/api/2").status == 200
+
+    problem = wait_for_problem(gateway, "change_failing", broken, send)
+    assert problem["severity"] == "critical"
+    assert f"generation {generation} by " in problem["message"]
+    assert "404 no_route" in problem["effect"]
+    assert problem["next"].endswith(f"smartgw rollback {generation}")
+    assert problem_of(gateway, "change_failing", scanned) is None
+
+    endpoint = f"127.0.0.1:{gateway.internal_port}"
+    code, _, errors = run("rollback", str(generation), "--wait", "--endpoint", endpoint)
+    assert code == 0, errors
+    assert gateway.ask(broken.hostname, "/items/2").status == 200
+    wait_until(lambda: problem_of(gateway, "change_failing", broken) is None)
+
+    def chart_agrees() -> bool:
+        history = call(gateway, "GET", "traffic")["history"]
+        return bool(sum(history["failed"]) >= sum(history["errors"].get("no_route", ())) > 0)
+
+    wait_until(chart_agrees)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"hostnames": ["keys.localhost"], "callers": ["keys"]}, "401 unauthorized"),
+        ({"hostnames": ["limit.localhost"], "limit": 1}, "429 rate_limited"),
+        ({}, "404 unknown_host"),
+    ],
+)
+def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], error: str) -> None:
+    (hostname,) = fields.get("hostnames", ["removed.localhost"])
+    host = new_app(gateway, hostnames=[hostname])
+    warm_up(gateway, host, hostname, "/")
+    generation = write(gateway, f"apps/{host.app}", {"plain_http": True, **fields})
+    problem = wait_for_problem(gateway, "change_failing", host, lambda: gateway.ask(hostname))
+    assert error in problem["effect"]
+    assert problem["next"].endswith(f"smartgw rollback {generation}")
+
+
+def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
+    """Its 5xx is passed on to clients. A few requests are enough to report it."""
+    host = new_app(gateway)
+    failing = each(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
+    with closing(Upstream(failing)) as service:
+        rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
+        write(gateway, f"apps/{host.app}/rules", rules)
+        assert [gateway.ask(host.hostname).status for _ in range(3)] == [500] * 3
+    problem = wait_for_problem(gateway, "plugin_failing", host, lambda: None)
+    assert "the login service responded with 500" in problem["next"]
+
+
+def test_an_issuer_without_any_key_is_critical(gateway: Gateway) -> None:
+    wait_until(lambda: "issuer_down" in gateway.problems())
+    problem = gateway.problems()["issuer_down"]
+    assert problem["severity"] == "critical"
+    assert ISSUER in problem["effect"]
+
+
+def test_redis_is_critical_only_when_clients_get_errors(gateway: Gateway) -> None:
+    wait_until(lambda: "limiter_down" in gateway.problems())
+    assert gateway.problems()["limiter_down"]["severity"] == "warning"
+    host = new_app(gateway, budget={"app": 100})
+
+    def critical() -> bool:
+        answer = gateway.ask(host.hostname)
+        assert json.loads(answer.body)["error"]["reason"] == "counters_unavailable"
+        return bool(gateway.problems()["limiter_down"]["severity"] == "critical")
+
+    wait_until(critical)
+
+
+def test_a_custom_domain_causes_no_noise(gateway: Gateway) -> None:
+    """The gateway's own prober record is no user's change, and causes no traceback."""
+    host = new_app(gateway)
+    generation = write(gateway, f"apps/{host.app}/domains/shop.example.com", {})
+    # The prober record is written before the first result of a check.
+    wait_until(lambda: call(gateway, "GET", f"apps/{host.app}/domains/shop.example.com")["reason"])
+    changes = call(gateway, "GET", "changes")["changes"]
+    assert generation in [change["generation"] for change in changes]
+    assert not [change for change in changes if "probers" in change["subject"]]
+
+
+def test_the_audit_log_identifies_an_uploaded_certificate(gateway: Gateway) -> None:
+    name = "upload.example.com"
+    fingerprints = []
+    for _ in range(2):
+        chain, key = new_authority("operator", name, time.time()).sign([name], time.time())
+        leaf = x509.load_pem_x509_certificate(chain)
+        fingerprints.append(leaf.fingerprint(hashes.SHA256()).hex())
+        body = {"certificate": chain.decode(), "key": key.decode()}
+        assert call(gateway, "PUT", f"certificates/{name}", body) == {}
+    request_id = call(gateway, "GET", f"changes?match={name}")["changes"][0]["request_id"]
+    (change,) = call(gateway, "GET", f"changes/{request_id}")["changes"]
+    assert [change["before"]["sha256"], change["after"]["sha256"]] == fingerprints
+    assert "PRIVATE" not in json.dumps(change)

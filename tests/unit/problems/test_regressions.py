@@ -1,0 +1,151 @@
+"""Errors that began with a change, and errors that only look like it (contract 17.8)."""
+
+import pytest
+
+from smartgw.changes.effects import app_change
+from smartgw.errors import ANSWERS, Reason
+from smartgw.problems.counts import TrafficCounts, section_bit
+from smartgw.problems.judge import judge
+from smartgw.problems.problem import Problem
+from smartgw.problems.regressions import (
+    ONSET_SECONDS,
+    WATCH_SECONDS,
+    AppChange,
+    RegressionWatch,
+)
+from smartgw.problems.requests import WrongRequest
+from smartgw.problems.traffic import TrafficWatch
+from smartgw.state.desired import Desired
+from smartgw.state.records import App, app_key
+from smartgw.state.rule_records import PLATFORM, rules_key
+from tests.support.reported_errors import GATEWAY
+
+SCAN = [f"/probe-{number}" for number in range(30)]
+
+
+class Shop:
+    """An app whose requests arrive in steps of five seconds."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.traffic = TrafficWatch(self.now)
+        self.watch = RegressionWatch(self.now, self.traffic.minute, lambda _: "")
+
+    def change_rules(self, generation: int, app_id: str = "shop") -> None:
+        change = app_change(rules_key(app_id), Desired(), Desired(), generation)
+        assert change is not None
+        self.watch.changed(change, self.now)
+
+    def send(
+        self,
+        served: list[str],
+        failed: list[str],
+        reason: Reason = Reason.NO_ROUTE,
+        seconds: float = 5,
+    ) -> list[Problem]:
+        """Repeat some requests in each step, and return the problems after the last step."""
+        problems: list[Problem] = []
+        status = ANSWERS[reason].status
+        for _ in range(int(seconds / 5)):
+            counts = TrafficCounts()
+            for path in served:
+                counts.count("shop", "shop-1", 200, 0.01)
+                counts.serve("shop", section_bit(b"GET", path.encode()))
+            for path in failed:
+                counts.count("shop", "", status, 0.0, answered=False)
+                counts.fail("shop", reason)
+                request = (reason, "id", self.now, 0.0, "client", "GET", "shop.test", path, status)
+                counts.wrong.append(WrongRequest(*request, "shop", "", "", "", 0))
+            self.now += 5
+            self.traffic.add(counts, self.now)
+            list(self.traffic.faults(self.now, lambda _: 600, lambda _: False))
+            self.watch.add(counts, (), self.now)
+            problems = list(judge(self.watch.faults(self.now, lambda _: "ann"), GATEWAY))
+        return problems
+
+
+@pytest.fixture
+def shop() -> Shop:
+    shop = Shop()
+    shop.send(["/api/1", "/items/1", "/old"] * 10, [], seconds=60)
+    return shop
+
+
+@pytest.mark.parametrize("app_id", ["shop", PLATFORM])
+@pytest.mark.parametrize(
+    "reason", [Reason.NO_METHOD, Reason.ADDRESS_REFUSED, Reason.UNRESOLVED_UPSTREAM]
+)
+def test_served_requests_begin_to_fail(shop: Shop, app_id: str, reason: Reason) -> None:
+    shop.change_rules(7, app_id)
+    (problem,) = shop.send(["/api/2"] * 30, [f"/items/{n}" for n in range(15)], reason)
+    assert problem.message == (
+        "Requests to shop began to fail with the change of generation 7 by ann: "
+        "15 of 45 in the last minute."
+    )
+    assert f"{ANSWERS[reason].status} {reason}" in problem.effect
+
+
+def test_a_scanner_neither_raises_nor_hides_an_alarm(shop: Shop) -> None:
+    shop.change_rules(7)
+    assert shop.send(["/api/2"], SCAN, seconds=30) == []
+    assert shop.send(["/api/2"] * 30, SCAN, seconds=60) == []
+    shop.change_rules(8)
+    (problem,) = shop.send([], ["/api/2"] * 30 + SCAN)
+    assert problem.next.endswith("rollback 8")
+
+
+def test_an_app_without_earlier_traffic() -> None:
+    for paths, alarms in ((["/"] * 30, 1), (SCAN, 0)):
+        idle = Shop()
+        idle.change_rules(7)
+        assert len(idle.send([], paths)) == alarms
+
+
+def test_removing_a_rarely_used_route_is_no_problem(shop: Shop) -> None:
+    shop.change_rules(7)
+    assert shop.send(["/api/1"] * 50, ["/old"] * 4, seconds=60) == []
+
+
+def test_errors_that_were_there_before(shop: Shop) -> None:
+    shop.send(["/api/1"] * 20, ["/api/1"] * 10, Reason.UNAUTHORIZED, seconds=60)
+    shop.change_rules(7)
+    assert shop.send(["/api/1"] * 20, ["/api/1"] * 15, Reason.UNAUTHORIZED, seconds=60) == []
+
+
+def test_errors_that_begin_later(shop: Shop) -> None:
+    shop.change_rules(7)
+    shop.send(["/api/1"] * 20, [], seconds=ONSET_SECONDS)
+    assert shop.send([], ["/api/1"] * 50, Reason.NO_UPSTREAM, seconds=30) == []
+
+
+def test_a_later_change_does_not_take_the_blame(shop: Shop) -> None:
+    shop.change_rules(7)
+    assert shop.send([], ["/items/1"] * 30)
+    shop.change_rules(8)
+    (problem,) = shop.send([], ["/items/1"] * 30)
+    assert "again in generation 8" in problem.next
+    assert problem.next.endswith("rollback 7")
+    shop.change_rules(9)
+    assert shop.send(["/items/1"] * 30, []) == []
+    shop.change_rules(10)
+    (problem,) = shop.send([], ["/items/1"] * 30)
+    assert problem.next == "To undo the change: smartgw rollback 10"
+
+
+@pytest.mark.parametrize(("served", "lasts"), [(0, True), (5, False)])
+def test_only_an_outage_is_reported_indefinitely(shop: Shop, served: int, lasts: bool) -> None:
+    shop.change_rules(7)
+    requests = ["/api/1"] * served, [f"/items/{n}" for n in range(5)]
+    assert shop.send(*requests, seconds=WATCH_SECONDS - 10)
+    assert bool(shop.send(*requests, seconds=WATCH_SECONDS)) is lasts
+
+
+def test_an_app_record_explains_only_the_errors_of_its_changed_fields() -> None:
+    key = app_key("shop")
+    before, _ = Desired().after({key: App("shop")})
+
+    def change(app: App) -> AppChange | None:
+        return app_change(key, before, before.after({key: app})[0], 7)
+
+    assert change(App("shop", labels=(("team", "a"),), hostnames=("new.example",))) is None
+    assert change(App("shop", limit=5)) == AppChange("shop", 7, frozenset({"rate_limited"}))
