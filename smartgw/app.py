@@ -28,10 +28,11 @@ from smartgw.api.tenants.checks import tenant_checks
 from smartgw.changes.acceptance import Acceptance
 from smartgw.config.limits import RatesConfig
 from smartgw.config.load import Settings, split_host_port
-from smartgw.gateway_bus import make_bus, outage
+from smartgw.gateway_bus import outage
 from smartgw.listeners import Listeners, acquire, refuse_clients
 from smartgw.listeners import ListeningSocket as Bound
 from smartgw.nameserver import Nameserver
+from smartgw.nats_monitor import NatsMonitor
 from smartgw.peers.follow import DirectoryFollower
 from smartgw.probes.service import Probes
 from smartgw.problems.changes import ChangeLog
@@ -117,6 +118,7 @@ class SmartGateway:
         self.rollouts: Rollouts | None = None
         self.probes: Probes | None = None
         self.directory: DirectoryFollower | None = None
+        self._nats = NatsMonitor(settings)
         self._bus: Bus | None = None
         self._discovery: Discovery | None = None
         self._listeners: Listeners | None = None
@@ -272,7 +274,7 @@ class SmartGateway:
         elif settings.state.bucket:
             self._shared = SharedState(
                 settings,
-                partial(make_bus, settings, "state", self._local_plane.write_out),
+                partial(self._nats.connection, "state", self._local_plane.write_out),
                 self.acceptance.follow,
                 self._completed,
             )
@@ -280,7 +282,7 @@ class SmartGateway:
         self._dns.zones.start()
         if settings.listen.https and settings.certs.authorities:
             self._certificates = self._order_certificates(settings)
-        report = partial(make_bus, settings, "reports", self._local_plane.write_out)
+        report = partial(self._nats.connection, "reports", self._local_plane.write_out)
         self._watch = ProblemWatch(
             self,
             PeerReach(self._local_plane.links, lambda: self.view),
@@ -290,9 +292,14 @@ class SmartGateway:
         )
         self._watch.reporting = reporting
         self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
-        self._bus = make_bus(settings, "discovery", self._local_plane.write_out, self._bus_state)
+        self._bus = self._nats.connection("discovery", self._local_plane.write_out, self._bus_state)
         self._discovery = self._hosts.discovery = Discovery(
-            self._bus, self._pool, self._trust, self._local_plane.pools, self._hosts.announced
+            self._bus,
+            self._pool,
+            self._trust,
+            self._local_plane.pools,
+            self._hosts.announced,
+            degraded=self._nats.degraded,
         )
         known = await self._state.load(self._local_plane.pools.dialler.hosts)
         if settings.state.sources:
@@ -307,6 +314,7 @@ class SmartGateway:
         await self._discovery.start(known)
         self._state.start(lambda: self._listened)
         await self._bus.start()
+        self._nats.start(self._bus, self.durable)
         await self._watch.listen()
         if self._shared is not None:
             await self._shared.start()
@@ -337,6 +345,7 @@ class SmartGateway:
         certificates, self._certificates = self._certificates, None
         for part in (
             self._worker_pool,
+            self._nats,
             self._discovery,
             self._state,
             certificates,
@@ -520,6 +529,7 @@ class SmartGateway:
             "dns": None if self._dns is None else self._dns.status(),
             "domains": None if self._domains is None else self._domains.status(),
             "certificates": None if self.certificates is None else self.certificates.status(),
+            "nats": self._nats.status(),
             "store": self._counting.status(self._counted()),
             **sections(self.figures()),
         }
@@ -554,6 +564,8 @@ class SmartGateway:
         away = bus is not None and (
             not bus.connected or (bus.back_at is not None and now - bus.back_at < _RETURN_SECONDS)
         )
+        if not away:
+            yield from self._nats.faults(self._pool.unheard())
         parts = (
             *(self._trust, self._state, self.directory, self._dns, self._credentials, plane),
             *(pool, self.acceptance, self.rollouts),
@@ -829,7 +841,7 @@ class SmartGateway:
         assert shared is not None, "the settings name a bucket"
         return OrderedCertificates(
             *(lambda: self.settings, vault),
-            partial(make_bus, settings, "certificates", local_plane.write_out),
+            partial(self._nats.connection, "certificates", local_plane.write_out),
             *(lambda: self.dns, lambda: shared.source.desired),
             *(lambda: local_plane.brought, self._certify),
             # Without workers it is in force at once.

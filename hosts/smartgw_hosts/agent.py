@@ -3,6 +3,7 @@
 """
 
 import asyncio
+import contextlib
 import logging
 import random
 import time
@@ -14,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from smartgw_hosts.boot import next_boot
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.connection import BusAddress
 from smartgw_hosts.challenge_watch import ChallengeWatch, advice
 from smartgw_hosts.protocol import messages
@@ -85,6 +86,7 @@ class HostAgent:
         self._boot = 0
         self._sequence = 0
         self._old_addresses: dict[str, float] = {}
+        self._left_at: float | None = None
         self._description = messages.Description(
             address=_checked_address(address),
             apps=check_app_ids(apps),
@@ -125,8 +127,13 @@ class HostAgent:
     def addresses(self) -> tuple[str, ...]:
         """The addresses that this host signs challenges for: the present one, and for a while the
         previous.
+
+        There are none after the host has left, so that a gateway that missed the leave message
+        stops using the host at its next challenge.
         """
         now = time.monotonic()
+        if self._left_at is not None and now > self._left_at + LEAVE_TIMEOUT:
+            return ()
         old = (address for address, until in self._old_addresses.items() if until > now)
         return (self._description.address, *old)
 
@@ -172,6 +179,7 @@ class HostAgent:
     async def __aenter__(self) -> Self:
         self._boot = next_boot(self._boot_file)
         self._sequence = 0
+        self._left_at = None
         self._beat = asyncio.create_task(self._heartbeats(), name="smartgw-host-heartbeats")
         self._watch = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
         self.guard.start()
@@ -187,13 +195,29 @@ class HostAgent:
         tasks = self._beat, self._watch
         self._beat = self._watch = None
         await end(*tasks)
-        self._send(MessageKind.LEAVE)
+        self._left_at = time.monotonic()
+        await self._leave()
         await self.guard.stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT):
                 await self.bus.stop()  # first sends what was published
         except Exception as fault:
             _log.warning("the bus did not close cleanly: %r", fault)
+
+    async def _leave(self) -> None:
+        """Send the leave message, and repeat it through another server if this one is silent."""
+        self._send(MessageKind.LEAVE)
+        if len(self.bus.configured) == 1 and not self.bus.advertised:
+            return
+        try:
+            async with asyncio.timeout(LEAVE_TIMEOUT / 4):
+                await self.bus.ping()
+        except (TimeoutError, BusAway):
+            self.bus.reconnect()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEAVE_TIMEOUT):
+                    await self.bus.wait_connected()
+            self._send(MessageKind.LEAVE)
 
     def _on_skew(self, gateway: str, seconds: float) -> None:
         way = "behind" if seconds > 0 else "ahead of"

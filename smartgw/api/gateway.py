@@ -39,7 +39,9 @@ class GatewayView(Protocol):
         (number), reconnects, drops; `traffic`: requests, in_flight, connections,
         upstream_connections, by_status {"2xx": n}, own_errors {reason: n}; `discovery`: messages,
         refused {reason: n}; `access_log`: written, dropped; `peers`: mode, epoch, affinity,
-        failover, source, age_seconds, clusters, refused {reason: n}, faults {source: text}.
+        failover, source, age_seconds, clusters, refused {reason: n}, faults {source: text};
+        `nats`: degraded, servers [name, address, state, detail], buckets [name, configured, error,
+        replicas [server, state, lag]].
         """
 
     async def refresh(self) -> None:

@@ -187,6 +187,8 @@ def _cause(entry: "RecordedInput") -> str:
             return "time passed"
         case "bus_lost":
             return "the bus is away"
+        case "nats_degraded":
+            return "NATS is degraded" if told[0] else "NATS has recovered"
         case "bus_answered":
             return "the bus answered"
         case "stalled":

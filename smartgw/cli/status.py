@@ -81,6 +81,8 @@ def _lines(
         else:
             yield from problems_list(problems)
         yield from ("", *clusters_table(told))
+        if nats := list(nats_lines(told[0]["status"])):
+            yield from ("", *nats)
     for gateway in told:
         status = gateway["status"]
         if args.gateways:
@@ -284,6 +286,28 @@ def head(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _fact("refused", [f"bus messages: {refused[0]}", *refused[1:]])
     if dropped := status.get("access_log", {}).get("dropped"):
         yield from _fact("log", [f"{plural(dropped, 'lines')} dropped"])
+
+
+def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about the NATS servers and bucket replicas that one gateway sees."""
+    nats = status.get("nats") or {}
+    servers = []
+    for server in nats.get("servers", ()):
+        address = "" if server["name"] == server["address"] else f" ({server['address']})"
+        detail = f": {server['detail']}" if server["detail"] else ""
+        servers.append(f"{server['name']}{address} {server['state']}{detail}")
+    if servers:
+        yield from _fact("NATS", servers)
+    for bucket in nats.get("buckets", ()):
+        if bucket["error"]:
+            yield from _fact("bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"])
+            continue
+        replicas = bucket["replicas"]
+        current = sum(replica["state"] in ("leader", "current") for replica in replicas)
+        facts = [f"{bucket['name']}: {current}/{bucket['configured']} replicas current"]
+        if bucket["configured"] > 1:
+            facts += [f"{replica['server']} {replica['state']}" for replica in replicas]
+        yield from _fact("bucket", facts)
 
 
 def _shared(shared: Mapping[str, Any]) -> Iterable[str]:

@@ -225,6 +225,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "They serve after a new proof. New hosts are unknown until the bus answers.",
         "Wait for the bus.",
     ),
+    ProblemId.HOSTS_UNHEARD: _Text(
+        WARNING,
+        "Heartbeats from {hosts} are not reaching {gateway} while NATS is degraded.",
+        "These hosts keep serving as long as they answer their challenges.",
+        "Restore the NATS servers and the network between them. smartgw status lists them.",
+    ),
     ProblemId.ISSUER_DOWN: _Text(
         WARNING,
         "The keys of a token issuer cannot be read: {why}.",
@@ -254,6 +260,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{count} names are claimed by more than one app.",
         "The first app has them. The others are not served there.",
         "smartgw apps shows the names. Remove them from one app.",
+    ),
+    ProblemId.NATS_DEGRADED: _Text(
+        WARNING,
+        "NATS server {server} {why}.",
+        "NATS has lost redundancy. Hosts that answer their challenges keep serving.",
+        "{next}",
     ),
     ProblemId.PLUGIN_FAILING: _Text(
         CRITICAL,

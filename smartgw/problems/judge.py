@@ -21,6 +21,8 @@ EXPLAINS: Final[dict[ProblemId, frozenset[ProblemId]]] = {
         {
             *(ProblemId.STATE_DOWN, ProblemId.STATE_UNREPLICATED, ProblemId.GATEWAY_SILENT),
             ProblemId.CERTIFICATE_MISSING,
+            ProblemId.HOSTS_UNHEARD,
+            ProblemId.NATS_DEGRADED,
         }
     ),
     ProblemId.GATEWAY_OVERLOADED: frozenset({ProblemId.APP_SLOW}),

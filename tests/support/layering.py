@@ -57,6 +57,7 @@ DOES_IO = {
     "smartgw_hosts.ownership.source",
     "smartgw_hosts.tunnel.pins",
     "smartgw_hosts.write_guard",
+    "smartgw.nats_monitor",
     "smartgw_hosts.bus.client",
     "smartgw_hosts.bus.connection",
     "smartgw_hosts.bus.queue",

@@ -10,7 +10,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
@@ -26,10 +26,31 @@ LIMIT = 20_000
 """Messages of a subscription that wait to be handled."""
 DISCOVERED = 16
 """Servers learnt from others that are remembered."""
+PING_INTERVAL = 2.0
+"""A server that is silent for three intervals is abandoned, well within a host's lease of 15 s."""
+AVOID_SECONDS = 60.0
+"""Seconds for which a server that failed is dialed after the others."""
 
 
 class BusAway(ConnectionError):
     """The bus did not respond: there is no connection, or the response did not arrive in time."""
+
+
+def dial_order(
+    servers: Iterable[BusAddress], failed_at: Mapping[str, float], now: float
+) -> list[BusAddress]:
+    """Return each server once, in the given order, but with the most recent failures last."""
+    unique: dict[str, BusAddress] = {}
+    for server in servers:
+        unique.setdefault(str(server), server)
+    cutoff = now - AVOID_SECONDS
+    return sorted(unique.values(), key=lambda one: max(cutoff, failed_at.get(str(one), cutoff)))
+
+
+def _discard_result(task: asyncio.Task[BusConnection | None]) -> None:
+    """Close the connection of a dial that succeeded after another one had won."""
+    if not task.cancelled() and task.exception() is None and (connection := task.result()):
+        connection.discard()
 
 
 class Bus:
@@ -52,7 +73,7 @@ class Bus:
         tls: ssl.SSLContext | None = None,
         on_state: Callable[[bool], None] | None = None,
         before: Callable[[], None] | None = None,
-        ping_interval: float = 5.0,
+        ping_interval: float = PING_INTERVAL,
         timeout: float = 2.0,
         backoff: tuple[float, float] = (0.2, 5.0),
     ) -> None:
@@ -62,6 +83,9 @@ class Bus:
             BusAddress.parse(text, f"bus server {number}") for number, text in enumerate(servers, 1)
         )
         self._discovered: tuple[BusAddress, ...] = ()
+        self._failed_at: dict[str, float] = {}
+        self._address: BusAddress | None = None
+        self._pinned = False
         self._nkey_seed = nkey_seed.strip() if nkey_seed is not None else None
         if self._nkey_seed is not None:
             try:
@@ -96,6 +120,46 @@ class Bus:
     def addresses(self) -> tuple[str, ...]:
         """The configured servers, without secrets."""
         return tuple(map(str, self._configured))
+
+    @property
+    def configured(self) -> tuple[BusAddress, ...]:
+        """The configured servers, with their credentials."""
+        return self._configured
+
+    @property
+    def advertised(self) -> tuple[BusAddress, ...]:
+        """The other servers of the NATS cluster, as the connected server reports them."""
+        if self._connection is None or self._address is None:
+            return ()
+        return self._connection.others(self._address)[:DISCOVERED]
+
+    @property
+    def server_name(self) -> str:
+        """The name of the connected server, or "" without a connection."""
+        return "" if self._connection is None else self._connection.server_name
+
+    def pinned_to(self, address: BusAddress) -> "Bus":
+        """Return a new connection with the same credentials that uses only one server.
+
+        It is not started, and it logs no connects or disconnects: its owner reports them.
+        """
+        bus = Bus(
+            [address.url],
+            name=f"{self._name} monitor",
+            nkey_seed=self._nkey_seed,
+            tls=self._tls,
+            ping_interval=self._ping_interval,
+            timeout=self._timeout,
+            backoff=(0.2, 1.0),  # a recovered server should not be reported as down for long
+        )
+        bus._configured = (address,)
+        bus._pinned = True
+        return bus
+
+    def reconnect(self) -> None:
+        """Drop the connection, and prefer another server for the next one."""
+        if self._connection is not None:
+            self._connection.discard()
 
     @property
     def failing(self) -> Mapping[str, str]:
@@ -184,59 +248,92 @@ class Bus:
         while True:
             began = time.monotonic()
             try:
-                for address in (*self._configured, *self._discovered):
-                    if await self._serve_name(address):
-                        break
+                if (dialed := await self._dial_any()) is not None:
+                    await self._serve(*dialed)
             except Exception as error:  # an error of ours must not leave the gateway without a bus
                 self._log(logging.ERROR, "supervisor", "bus: unexpected error", error=error)
             first, longest = self._backoff
             attempt = 0 if time.monotonic() - began > 2 * longest else attempt + 1
             await asyncio.sleep(min(longest, first * 2 ** min(attempt, 16)) * random.random())
 
-    async def _serve_name(self, address: BusAddress) -> bool:
-        """Run `_serve` with each address of the server's name until one works."""
+    async def _dial_any(self) -> tuple[BusConnection, BusAddress] | None:
+        """Return the first connection that succeeds, or None if every server fails.
+
+        As in RFC 8305, the next server is dialed when the previous one fails or is slow, so that
+        silent servers do not each cost a full timeout.
+        """
+        servers = (*self._configured, *self._discovered)
+        waiting = dial_order(servers, self._failed_at, time.monotonic())
+        dials: dict[asyncio.Task[BusConnection | None], BusAddress] = {}
+        try:
+            while waiting or dials:
+                if waiting:
+                    address = waiting.pop(0)
+                    dials[asyncio.create_task(self._dial_name(address))] = address
+                done, _ = await asyncio.wait(
+                    dials,
+                    timeout=self._dial_timeout / 2 if waiting else None,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                for task in done:
+                    address = dials.pop(task)
+                    if (connection := task.result()) is not None:
+                        return connection, address
+            return None
+        finally:
+            for task in dials:
+                task.add_done_callback(_discard_result)
+                task.cancel()
+
+    async def _dial_name(self, address: BusAddress) -> BusConnection | None:
+        """Dial each IP address of the server's name until one works."""
         try:
             async with asyncio.timeout(self._timeout):
                 found = await self._resolver.resolve(address.host)
         except OSError as error:  # a TimeoutError is one
             self._dial_failed(address, error)
-            return False
+            return None
         for ip in found:
-            if await self._serve(address, ip):
-                return True
+            if (connection := await self._dial(address, ip)) is not None:
+                self._resolver.accept(address.host, ip)
+                return connection
             self._resolver.reject(address.host, ip)
-        return False
+        return None
 
-    async def _serve(self, address: BusAddress, ip: str) -> bool:
-        """Connect to a server, and return when the connection ends.
-
-        Return False if it never started.
-        """
+    async def _dial(self, address: BusAddress, ip: str) -> BusConnection | None:
         connection = BusConnection(self._deliver, self._refused, self._before)
         try:
-            try:
-                async with asyncio.timeout(3 * self._dial_timeout):
-                    await connection.dial(
-                        address.at(ip),
-                        self.queue.feeds,
-                        name=self._name,
-                        nkey_seed=self._nkey_seed,
-                        tls=self._tls,
-                        timeout=self._dial_timeout,
-                        ping_interval=self._ping_interval,
-                    )
-            except Exception as error:
-                cause = connection.first_fault or connection.last_error or error
-                self._dial_failed(address, cause)
-                self._dial_timeout = self._timeout_after(cause)
-                return False
-            self._dial_timeout = self._timeout
-            self._resolver.accept(address.host, ip)
+            async with asyncio.timeout(3 * self._dial_timeout):
+                await connection.dial(
+                    address.at(ip),
+                    self.queue.feeds,
+                    name=self._name,
+                    nkey_seed=self._nkey_seed,
+                    tls=self._tls,
+                    timeout=self._dial_timeout,
+                    ping_interval=self._ping_interval,
+                )
+        except asyncio.CancelledError:
+            connection.discard()
+            raise
+        except Exception as error:
+            cause = connection.first_fault or connection.last_error or error
+            connection.discard()
+            self._dial_failed(address, cause)
+            self._dial_timeout = self._timeout_after(cause)
+            return None
+        self._dial_timeout = self._timeout
+        return connection
+
+    async def _serve(self, connection: BusConnection, address: BusAddress) -> None:
+        """Use a connection, and return when it ends."""
+        try:
             self._connected(connection, address)
             while connection.alive:
                 await asyncio.wait({connection.reading}, timeout=0.25)
             self._lost(connection, address)
-            return True
+            # One name may stand for several servers.
+            self._resolver.reject(address.host, connection.peer_ip)
         finally:
             connection.discard()
             if self._connection is connection:
@@ -255,10 +352,14 @@ class Bus:
 
     def _connected(self, connection: BusConnection, address: BusAddress) -> None:
         self._connection = connection
+        self._address = address
+        self._failed_at.pop(str(address), None)
         self.counters["generations"] += 1
         self.fault = ""
         self._told.pop(str(address), None)
-        if self._lost_at is None:
+        if self._pinned:
+            _log.debug("bus: monitoring %s", address)
+        elif self._lost_at is None:
             _log.info("bus: connected to %s", address)
         else:
             # Always told: whoever read that it was lost looks for this line.
@@ -272,17 +373,26 @@ class Bus:
         self._lost_at = time.monotonic()
         self.counters["errors"] += 1
         fault = self._describe(connection.last_error)
-        self._log(logging.WARNING, f"lost {address}", f"bus: lost {address}: {fault}")
-        self._discovered = connection.others(address)[:DISCOVERED]
+        self._note_failure(address)
+        if not self._pinned:
+            self._log(logging.WARNING, f"lost {address}", f"bus: lost {address}: {fault}")
+            self._discovered = connection.others(address)[:DISCOVERED]
+
+    def _note_failure(self, address: BusAddress) -> None:
+        now = time.monotonic()
+        recent = {name: at for name, at in self._failed_at.items() if now < at + AVOID_SECONDS}
+        self._failed_at = recent | {str(address): now}
 
     def _dial_failed(self, address: BusAddress, error: Exception) -> None:
         self.counters["dial_failures"] += 1
         fault = self._describe(error)
         self.fault = f"{address}: {fault}"
+        self._note_failure(address)
         if self._told.get(str(address)) != fault:  # once a change, not once a retry
             self._told[str(address)] = fault
             text = f"bus: cannot connect to {address}: {fault}; trying on"
-            self._log(logging.WARNING, f"dial {address} {fault}", text)
+            if not self._pinned:
+                self._log(logging.WARNING, f"dial {address} {fault}", text)
 
     def _refused(self, error: Exception) -> None:
         if self._connection is not None:  # while dialling, the dial's own line says it

@@ -113,6 +113,7 @@ class BusConnection(Client):
         self._wants_tls = True
         self.first_fault: Exception | None = None
         self.subscription_refused = False
+        self.peer_ip = ""
 
     async def dial(
         self,
@@ -130,6 +131,7 @@ class BusConnection(Client):
         Raises the library's exceptions. `first_fault` and `last_error` may have a better reason.
         """
         self._wants_tls = address.scheme == "tls" or tls is not None
+        self.peer_ip = address.host
         options: dict[str, Any] = {**address.credentials()}
         if tls is not None:
             options["tls"] = tls
@@ -155,6 +157,11 @@ class BusConnection(Client):
         await self.exchange(timeout)
         if not self.alive:
             raise errors.Error("nats: the connection closed at once")
+
+    @property
+    def server_name(self) -> str:
+        """The server's `server_name`, which is a random id unless it is configured."""
+        return str(self._server_info.get("server_name", ""))[:100]
 
     def others(self, address: BusAddress) -> tuple[BusAddress, ...]:
         """Return the other servers of the NATS cluster that this one has reported."""

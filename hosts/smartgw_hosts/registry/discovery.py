@@ -110,6 +110,7 @@ class Discovery:
 
     Args:
         on_update: called on the event loop with changed records and the ids of removed hosts.
+        degraded: returns whether a NATS server is unreachable or partitioned.
         clock: returns monotonic seconds.
         trust: the enrolments, None only if the pool trusts the first use of a key.
     """
@@ -122,6 +123,7 @@ class Discovery:
         prober: Prober,
         on_update: OnUpdate,
         *,
+        degraded: Callable[[], bool] = lambda: False,
         clock: Callable[[], float] = time.monotonic,
         tick: float = TICK,
     ) -> None:
@@ -130,6 +132,9 @@ class Discovery:
         self._trust = trust
         self._prober = prober
         self._on_update = on_update
+        self._degraded = degraded
+        self._degraded_until = float("-inf")
+        self._was_degraded = False
         self._clock = clock
         self._tick_seconds = tick
         self._log = RateLimitedLogger(30.0, _log)
@@ -212,9 +217,10 @@ class Discovery:
         if self._loops:
             now, wall_ms = self._now(), int(time.time() * 1000)
             actions = self._pool.receive(signed, now, wall_ms)
-            for action in actions:
-                if not isinstance(action, Ignored):
-                    continue
+            refusals = [action for action in actions if isinstance(action, Ignored)]
+            if not refusals:
+                self.wrong_clocks.forget(signed.claims.host_id)
+            for action in refusals:
                 if action.reason is MessageFault.STALE:
                     self._tell_of_clock(signed.claims, action.detail, now, wall_ms)
                 elif action.reason is MessageFault.SUPERSEDED_BOOT:
@@ -228,7 +234,8 @@ class Discovery:
         described = claims.description
         if described is None or not self._pool.is_news(claims, now, wall_ms):
             return
-        if self.wrong_clocks.note(claims, detail, now) and len(self._asks) < MOST_ASKS:
+        age = (wall_ms - claims.time_ms) / 1000
+        if self.wrong_clocks.note(claims, detail, now, age=age) and len(self._asks) < MOST_ASKS:
             # Its verdict is no news: the host refuses what a clock so far from its own has issued.
             asked = Verify(0, claims.host_id, described.address, described.key)
             task = asyncio.create_task(self._verdict(asked))
@@ -271,7 +278,18 @@ class Discovery:
             self._carry_out(self._pool.bus_lost(now))
             if connected:
                 self._ask()
+        self._follow_nats_health(now)
         self._carry_out(self._pool.tick(now, time.time()))
+
+    def _follow_nats_health(self, now: float) -> None:
+        if self._degraded():
+            # After NATS has recovered, hosts get one more lease to reconnect.
+            settings = self._pool.settings
+            self._degraded_until = now + settings.heartbeat * settings.missed
+        degraded = now < self._degraded_until
+        if degraded != self._was_degraded:
+            self._was_degraded = degraded
+            self._carry_out(self._pool.nats_degraded(degraded, now))
 
     # --- what goes out
 

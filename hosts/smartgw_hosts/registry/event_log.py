@@ -86,6 +86,10 @@ class RecordedPool(Pool):
         self._note(("bus_lost", now))
         return super().bus_lost(now)
 
+    def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
+        self._note(("nats_degraded", now, degraded))
+        return super().nats_degraded(degraded, now)
+
     def bus_answered(self, asked_at: float, now: float) -> list[Action]:
         self._note(("bus_answered", now, asked_at))
         return super().bus_answered(asked_at, now)
@@ -219,6 +223,8 @@ class Player:
                 return pool.tick(now, wall)
             case "bus_lost", ():
                 return pool.bus_lost(now)
+            case "nats_degraded", (degraded,):
+                return pool.nats_degraded(bool(degraded), now)
             case "bus_answered", (asked_at,):
                 return pool.bus_answered(asked_at, now)
             case "stalled", (seconds,):

@@ -50,6 +50,10 @@ class Leases:
         """Renew the lease of a host after a message."""
         self._timers.set(host_id, now + self._term)
 
+    def defer(self, host_id: str, until: float) -> None:
+        """Make the lease of a silent host due again at `until`."""
+        self._timers.set(host_id, until)
+
     def drop(self, host_id: str) -> None:
         """Remove the lease of a host."""
         self._timers.cancel(host_id)

@@ -46,6 +46,8 @@ _PARTS = ("tickets", "clock", "grants", "leases", "checks", "move_checks", "remo
 """Attributes with a `dump` of their own."""
 
 _UNREADY = "the app takes no connections, or no HTTP/2; start it, or correct its sidecar's URL"
+UNHEARD_RATE = 100.0
+"""Maximum challenges per second to all hosts whose heartbeats a degraded NATS does not deliver."""
 RECORD_BYTES = 1024
 """Memory for a host without enrolment, in addition to its message."""
 
@@ -71,6 +73,8 @@ class Pool:
         self._checks = HealthCheckSchedule(self._tickets)
         self._move_checks = HealthCheckSchedule(self._tickets)
         self._removals = Timers()
+        self._degraded = False
+        self._unheard: set[str] = set()
         self._strangers = 0
         self._stranger_bytes = 0
         self._changed: dict[str, None] = {}
@@ -84,6 +88,8 @@ class Pool:
         """
         pool = cls(cluster, settings)
         pool.counters = dict(data["counters"])
+        pool._degraded = bool(data.get("degraded"))
+        pool._unheard = set(data.get("unheard", ()))
         for name in _PARTS:
             getattr(pool, f"_{name}").load(data[name])
         for host in map(Host.load, data["hosts"]):
@@ -98,7 +104,17 @@ class Pool:
         """Return the whole state. Containers are copies, and their values are immutable (1.9)."""
         parts = {name: getattr(self, f"_{name}").dump() for name in _PARTS}
         hosts = [host.dump() for host in self._hosts.values()]
-        return {"counters": dict(self.counters), "hosts": hosts, **parts}
+        return {
+            "counters": dict(self.counters),
+            "hosts": hosts,
+            "degraded": self._degraded,
+            "unheard": sorted(self._unheard),
+            **parts,
+        }
+
+    def unheard(self) -> list[str]:
+        """Return the healthy hosts that have outlived their lease because NATS is degraded."""
+        return sorted(self._unheard)
 
     def records(self) -> list[HostRecord]:
         """Return all hosts, oldest first."""
@@ -224,7 +240,7 @@ class Pool:
             if host.record.pending_address is not None and not host.record.pending_reason:
                 self._checks.hold(host_id, now)
             # A silent host is not asked again and again: it is when it is heard.
-            elif host.record.state is _H or self._leases.fresh(host.heard, now):
+            elif self._may_serve(host, now):
                 self._check(host, now)
         while (host_id := self._move_checks.due(now)) is not None:
             self._check_move(self._hosts[host_id], now)
@@ -239,6 +255,14 @@ class Pool:
         self._leases.bus_lost(now)
         return self._flush()
 
+    def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
+        """Record whether a NATS server is unreachable or partitioned (1.7).
+
+        Missed heartbeats prove nothing then, so challenges decide whether a silent host serves.
+        """
+        self._degraded = degraded
+        return self._flush()
+
     def bus_answered(self, asked_at: float, now: float) -> list[Action]:
         """Process the answer to a PING that was sent at `asked_at` (1.7).
 
@@ -246,6 +270,9 @@ class Pool:
         """
         was_away = self._leases.bus_away
         for host_id in self._leases.bus_answered(asked_at, now):
+            if self._degraded:
+                self._challenge_unheard(self._hosts[host_id], now)
+                continue
             missed = f"missed {self.settings.missed} heartbeats"
             self._move(self._hosts[host_id], Event.LEASE_OVER, "lease_expired", now, missed)
         if was_away and not self._leases.bus_away:
@@ -341,6 +368,7 @@ class Pool:
             self._charge(host, size + RECORD_BYTES)
         host.sequence, host.heard = message.sequence, now
         if record.state is _H:
+            self._unheard.discard(message.host_id)
             self._leases.heard(message.host_id, now)
         if not known:
             host.description = described
@@ -410,6 +438,18 @@ class Pool:
         elif (ticket := self._checks.begin(record.host_id, record.address, now)) is not None:
             self._out.append(Verify(ticket, record.host_id, record.address, record.key))
 
+    def _challenge_unheard(self, host: Host, now: float) -> None:
+        """Challenge a host in place of the heartbeat that NATS may have lost (1.7)."""
+        host_id = host.record.host_id
+        self._unheard.add(host_id)
+        interval = max(self.settings.heartbeat, len(self._unheard) / UNHEARD_RATE)
+        self._leases.defer(host_id, now + interval)
+        self._check(host, now)
+
+    def _may_serve(self, host: Host, now: float) -> bool:
+        """Return whether a passed challenge would be enough for the host to get requests."""
+        return host.record.state is _H or self._degraded or self._leases.fresh(host.heard, now)
+
     def _withdraw(self, host: Host, now: float) -> None:
         """Stop requests to a host that reports that its app accepts no connections (3.7)."""
         self._move(host, Event.UNREADY, "app_unreachable", now, _UNREADY)
@@ -442,7 +482,7 @@ class Pool:
             self._move_checks.failed(host.record.host_id, now)
 
     def _verified(self, host: Host, now: float) -> None:
-        if host.record.state is not _H and not self._leases.fresh(host.heard, now):
+        if not self._may_serve(host, now):
             # It answers, but has been silent too long: it is asked again when it is heard.
             return
         self._charge(host, 0)
@@ -546,9 +586,11 @@ class Pool:
         since = record.since if state is record.state else now
         self._change(host, state=state, reason=reason, since=since, detail=detail)
         if state is _H:
-            self._leases.heard(record.host_id, host.heard)
+            if record.host_id not in self._unheard:
+                self._leases.heard(record.host_id, host.heard)
             self._removals.cancel(record.host_id)
             return
+        self._unheard.discard(record.host_id)
         self._leases.drop(record.host_id)
         self._removals.set(record.host_id, self._gone_at(host))
         if event is not Event.DISPROVED:

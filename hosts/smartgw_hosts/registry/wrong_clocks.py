@@ -11,6 +11,8 @@ TERM = 30.0
 """Seconds for which the status shows such a host after its last message."""
 REMIND = 60.0
 """Time between two challenges that tell the host about its clock."""
+CONFIRM = 2.0
+"""Seconds for which old messages must keep the same age before the host's clock is blamed."""
 
 
 @dataclass(slots=True)
@@ -20,6 +22,8 @@ class _Wrong:
     since: float
     heard: float
     reminded: float
+    age: float
+    confirmed: bool = False
 
 
 class WrongClocks:
@@ -30,28 +34,46 @@ class WrongClocks:
     def __init__(self) -> None:
         self._hosts: dict[str, _Wrong] = {}
 
-    def note(self, claims: Message, detail: str, now: float) -> bool:
+    def note(self, claims: Message, detail: str, now: float, *, age: float = 0.0) -> bool:
         """Record a message with a wrong time from an enrolled host.
 
         Return whether to challenge the host, so that its own log shows the error too.
+
+        `age` is how many seconds old the message claims to be. An old message may only have been
+        queued while the gateway or NATS was frozen. Queued messages arrive in a burst and get
+        younger, whereas those of a slow clock keep arriving with the same age.
         """
         found = self._hosts.pop(claims.host_id, None)
-        if found is None or found.heard + TERM < now:
-            found = _Wrong(claims, detail, now, now, now - REMIND)
+        if (
+            found is None
+            or found.heard + TERM < now
+            or (not found.confirmed and abs(age - found.age) > CONFIRM / 2)
+        ):
+            found = _Wrong(claims, detail, now, now, now - REMIND, age)
+        if age <= 0 or now >= found.since + CONFIRM:
+            found.confirmed = True
         if len(self._hosts) >= MOST:
             del self._hosts[next(iter(self._hosts))]
         self._hosts[claims.host_id] = found
         found.claims, found.detail, found.heard = claims, detail, now
-        if now < found.reminded + REMIND:
+        if not found.confirmed or now < found.reminded + REMIND:
             return False
         found.reminded = now
         return True
+
+    def forget(self, host_id: str) -> None:
+        """Clear a host after a message with the right time."""
+        self._hosts.pop(host_id, None)
 
     def shown(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
         """Return the records for the status, including hosts that are ignored only for their
         clock.
         """
-        wrong = {name: one for name, one in self._hosts.items() if now < one.heard + TERM}
+        wrong = {
+            name: one
+            for name, one in self._hosts.items()
+            if one.confirmed and now < one.heard + TERM
+        }
         if not wrong:
             return list(records)
         found = []

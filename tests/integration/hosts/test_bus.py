@@ -337,9 +337,9 @@ async def test_a_slow_consumer_is_counted(caplog: pytest.LogCaptureFixture) -> N
 
 async def test_a_frozen_server_is_noticed() -> None:
     """A server that holds the connection and says nothing is given up after three ping intervals,
-    15 s by default, and published messages do not pile up meanwhile."""
+    6 s by default, and published messages do not pile up meanwhile."""
     default = inspect.signature(Bus).parameters["ping_interval"].default
-    assert 3 * default <= 15
+    assert 3 * default <= 6
     async with Nats() as server, running(server.url, ping_interval=0.2) as (bus, got):
         server.freeze()
         sent = sum(bus.publish("t.a", b"x" * 100_000) for _ in range(200))

@@ -1,0 +1,125 @@
+"""Failures of NATS servers do not remove working hosts, and status names them (contract 1.7)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from smartgw_hosts.protocol.messages import MessageKind
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.nats_faults import (
+    PartitionableNats,
+    SidecarWithServers,
+    Traffic,
+    degraded_servers,
+    fully_redundant,
+    nats_status,
+    status_output,
+)
+from tests.support.state_stores import BUCKET
+from tests.support.upstreams import Upstream, serve
+
+
+@dataclass
+class Installation:
+    """The gateway lists only n0. The cluster's scripted hosts publish to n0 and never move."""
+
+    nats: PartitionableNats
+    cluster: Cluster
+    gateway: Gateway
+
+
+@pytest.fixture
+def installation() -> Iterator[Installation]:
+    with contextlib.ExitStack() as stack:
+        nats = PartitionableNats()
+        stack.callback(nats.stop)
+        nats.start()
+        cluster = Cluster(nats=nats.servers[0], enrolled=8)
+        stack.callback(cluster.stop)
+        gateway = cluster.gateway({"state": {"bucket": BUCKET, "replicas": 3}})
+        wait_until(lambda: fully_redundant(gateway), what=lambda: nats_status(gateway))
+        yield Installation(nats, cluster, gateway)
+        assert "Traceback" not in gateway.log()
+
+
+def wait_unheard(gateway: Gateway, *hosts: Host) -> None:
+    def reported() -> bool:
+        message = gateway.problems().get("hosts_unheard", {}).get("message", "")
+        return all(host.host_id in message for host in hosts)
+
+    wait_until(reported, what=gateway.problems)
+
+
+def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
+    cluster, gateway = installation.cluster, installation.gateway
+    first = installation.nats.servers[0]
+    stuck, dying, revoked = cluster.host(), cluster.host(), cluster.host()
+    with (
+        contextlib.closing(Upstream(serve)) as app,
+        SidecarWithServers(cluster, "shop", app.port, [first.url]) as sidecar,
+    ):
+        with Traffic(gateway, stuck.hostname, f"shop.{BASE_DOMAIN}") as traffic:
+            first.freeze()
+            wait_until(lambda: "unreachable" in degraded_servers(gateway).get("n0", ""))
+            wait_until(lambda: "connected again" in sidecar.log(), what=sidecar.log)
+            wait_unheard(gateway, stuck, dying, revoked)
+            wait_until(lambda: "'offline'" in str(nats_status(gateway)["buckets"]))
+            output = status_output(gateway)
+        assert set(traffic.results) == {200}
+        assert f"NATS server n0 (127.0.0.1:{first.port}) is unreachable" in output
+        assert f"n0 (127.0.0.1:{first.port}) unreachable" in output
+        assert f"cannot connect to 127.0.0.1:{first.port}" not in sidecar.log()
+        assert f"bucket {BUCKET}: " in output
+
+        sidecar.terminate()
+        wait_until(lambda: gateway.reason(sidecar.host_id) == "left")
+    cluster.unenrol(revoked)
+    wait_until(lambda: gateway.reason(revoked.host_id) == "not_enrolled")
+    dying.upstream.close()
+    wait_until(lambda: gateway.reason(dying.host_id).startswith("verification"))
+    assert gateway.state(stuck.host_id) == "healthy"
+
+
+def test_a_partitioned_server_fails_no_request(installation: Installation) -> None:
+    cluster, gateway = installation.cluster, installation.gateway
+    host = cluster.host()
+    with Traffic(gateway, host.hostname) as traffic:
+        installation.nats.isolate_first()
+        wait_until(
+            lambda: "cut off from n1, n2" in degraded_servers(gateway).get("n0", ""),
+            what=lambda: nats_status(gateway),
+        )
+        # The host still publishes to n0, so this also shows that the gateway has left n0.
+        wait_unheard(gateway, host)
+    assert set(traffic.results) == {200}
+
+    cluster.beating.discard(host)
+    installation.nats.heal()
+    wait_until(lambda: not nats_status(gateway)["degraded"], what=lambda: nats_status(gateway))
+    wait_until(lambda: gateway.reason(host.host_id) == "lease_expired")
+    wait_until(lambda: "hosts_unheard" not in gateway.problems())
+    wait_until(lambda: not degraded_servers(gateway))
+
+
+def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
+    skew = 4.0
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(enrolled=2)
+        stack.callback(cluster.stop)
+        gateway = cluster.gateway({"discovery": {"skew": skew}})
+        host = cluster.host()
+        gateway.freeze()
+        host.publish(MessageKind.HEARTBEAT)
+        time.sleep(skew + 0.5)  # a longer sleep only makes the queued heartbeat older
+        gateway.thaw()
+        wait_until(lambda: "stale" in gateway.log(), what=gateway.log)
+        # Once this later problem is reported, the gateway has also evaluated the clocks.
+        cluster.host(host_id="stranger", wait=False)
+        wait_until(lambda: "host_not_enrolled" in gateway.problems())
+        assert "clock_skew" not in gateway.log()
+        assert gateway.ask(host.hostname).status == 200

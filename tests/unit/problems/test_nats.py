@@ -1,0 +1,53 @@
+"""Which NATS servers and replicas are reported as unhealthy (contract 1.7)."""
+
+from typing import Any
+
+import pytest
+
+from smartgw.problems.nats import (
+    BucketStatus,
+    Observation,
+    evaluate_servers,
+    isolated,
+    replica_faults,
+)
+
+
+def seen(name: str, missing: str = "", error: str = "") -> Observation:
+    return Observation(name, f"{name}:4222", error, frozenset(missing))
+
+
+@pytest.mark.parametrize(
+    ("observations", "states", "to_leave"),
+    [
+        ([seen("a"), seen("b"), seen("c")], "up up up", ""),
+        ([seen("a", "bc"), seen("b", "a"), seen("c", "a")], "partitioned up up", "a"),
+        ([seen("a", "b"), seen("b", "a"), seen("c")], "partitioned partitioned up", ""),
+        ([seen("a", error="no response"), seen("b", "a"), seen("c", "a")], "unreachable up up", ""),
+        ([seen("a", error="no response"), seen("a"), seen("b")], "up up", ""),
+    ],
+    ids=["healthy", "isolated", "one route", "frozen", "second address"],
+)
+def test_server_states(observations: list[Observation], states: str, to_leave: str) -> None:
+    servers = evaluate_servers(observations)
+    assert [server.state for server in servers] == states.split()
+    assert isolated(servers) == set(to_leave)
+
+
+@pytest.mark.parametrize(
+    ("peer", "state"),
+    [
+        ({"current": True, "active": 10**8}, "current"),
+        ({"current": False, "active": 10**8, "lag": 900}, "behind"),
+        ({"current": True, "active": 5 * 10**9}, "offline"),
+        ({"current": False, "active": 0}, "offline"),
+        ({"current": False, "active": 10**8, "offline": True}, "offline"),
+    ],
+)
+def test_replica_states(peer: dict[str, Any], state: str) -> None:
+    cluster = {"leader": "a", "replicas": [{"name": "b", **peer}]}
+    bucket = BucketStatus.parse("smartgw", {"config": {"num_replicas": 2}, "cluster": cluster}, "a")
+    assert [replica.state for replica in bucket.replicas] == ["leader", state]
+    assert bucket.degraded == (state == "offline")
+    expected = [] if state == "current" else [("b", f"has no current replica of smartgw ({state})")]
+    assert [(name, fault.facts["why"]) for name, fault in replica_faults([bucket])] == expected
