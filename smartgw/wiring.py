@@ -11,6 +11,7 @@ from smartgw.state.disk import SEED
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
 from smartgw_hosts.protocol.messages import MessageFault as Refusal
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
@@ -48,6 +49,7 @@ def host_update(
         http2=record.http2,
         version=record.version,
         region=record.region,
+        unresponsive=record.reason == APP_UNRESPONSIVE,
     )
 
 

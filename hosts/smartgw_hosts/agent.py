@@ -150,17 +150,22 @@ class HostAgent:
         address: str | None = None,
         apps: Iterable[str] | None = None,
         ready: bool | None = None,
+        reason: str = messages.APP_UNREACHABLE,
     ) -> None:
         """Announce changed values at once. Raises ValueError, and then changes nothing.
 
         `ready`: the app accepts connections. With false, gateways send no requests.
+        `reason`: why not: `app_unreachable`, `app_unhealthy` or `app_unresponsive`.
         """
+        if reason not in messages.UNREADY_REASONS:
+            raise ValueError(f"reason: must be one of {', '.join(messages.UNREADY_REASONS)}")
         before = self._description
         after = replace(
             before,
             address=before.address if address is None else _checked_address(address),
             apps=before.apps if apps is None else check_app_ids(apps),
             ready=before.ready if ready is None else ready,
+            unready_reason=before.unready_reason if ready is None else reason,
         )
         self._description = after
         try:

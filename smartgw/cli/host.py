@@ -245,6 +245,10 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
     """
     agent = _agent(args)
     listen: Address = args.listen
+
+    def report(up: bool) -> None:
+        agent.update(ready=up, reason=sidecar.pool.reason)
+
     sidecar = Sidecar(
         agent.responder,
         args.socket or (listen.host, listen.port),
@@ -252,7 +256,7 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
         raw=args.raw,
         http2=args.http2,
         guard=agent.guard,
-        on_app=lambda up: agent.update(ready=up),
+        on_app=report,
         deployments=dict(args.deployment or ()),
         provider=args.provider,
         shutdown_timeout=args.shutdown_timeout,

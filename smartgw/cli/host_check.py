@@ -299,7 +299,8 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
                 remedy = "leave out --http2, or have the app speak it without TLS"
                 return CheckResult("app", f"{to} does not answer by HTTP/2", remedy)
         if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
-            return CheckResult("app", f"{to} {failure}", "fix the app, or correct --upstream-check")
+            fix = "fix the app, or correct --upstream-check"
+            return CheckResult("app", f"{to} {failure.text}", fix)
         # Not a failure, because the app may be configured to allow its public hostname.
         if provider.probes_host_header and (
             advice := await host_header_advice(pool.dial, provider)

@@ -195,6 +195,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "Only the newer one gets requests.",
         "Stop the older one, or give it an id and a key of its own: smartgw keygen",
     ),
+    ProblemId.HOST_FAILING: _Text(
+        WARNING,
+        "{host} fails every request for {app}: the last {failed:,} got {what}.",
+        "{effect}",
+        "{next}",
+    ),
     ProblemId.HOST_NOT_ENROLLED: _Text(
         INFO,
         "The announcement of {hosts} is not trusted: {why}.",

@@ -73,6 +73,7 @@ class TrafficCounts:
         errors: errors of the gateway, by app id and reason.
         forwards: requests that other clusters answered for this one, by cluster.
         refused: requests over the rate limit, by app id and client.
+        unanswered: requests that a host received but did not respond to, by app id and host id.
         upstreams: requests by app id, route and upstream, if the app's rules chose these.
         calls: requests, units, and tokens of input, cached input and output, by `CallKey`. Only of
             apps whose records speak of callers or costs.
@@ -87,6 +88,7 @@ class TrafficCounts:
     errors: dict[tuple[str, str], int] = field(default_factory=dict)
     forwards: dict[str, int] = field(default_factory=dict)
     refused: dict[tuple[str, str], int] = field(default_factory=dict)
+    unanswered: dict[tuple[str, str], int] = field(default_factory=dict)
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
@@ -125,6 +127,10 @@ class TrafficCounts:
     def fail(self, app_id: str, reason: str) -> None:
         """Count an error of the gateway."""
         self._count("errors", self.errors, (app_id, reason), 1)
+
+    def count_unanswered(self, app_id: str, host_id: str) -> None:
+        """Count a request that a host did not respond to, in addition to `count`."""
+        self._count("unanswered", self.unanswered, (app_id, host_id), 1)
 
     def choose(self, app_id: str, route: str, upstream: str) -> None:
         """Count a request that got an upstream of a route."""
@@ -172,6 +178,7 @@ class TrafficCounts:
         for table, mine, theirs, new in (
             ("refused", self.refused, other.refused, added.refused),
             ("errors", self.errors, other.errors, added.errors),
+            ("unanswered", self.unanswered, other.unanswered, added.unanswered),
         ):
             for key, count in theirs.items():
                 if self._count(table, mine, key, count):

@@ -15,7 +15,12 @@ from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, Su
 from smartgw.problems.sharded import ShardedDict
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.protocol.messages import MessageFault
+from smartgw_hosts.protocol.messages import (
+    APP_UNHEALTHY,
+    APP_UNREACHABLE,
+    APP_UNRESPONSIVE,
+    MessageFault,
+)
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 RESTART_SECONDS: Final = 10.0
@@ -39,6 +44,14 @@ _UNTRUSTED: Final = frozenset(
     }
 )
 _QUIET: Final = frozenset({"left", "verified", "unverified", "restored"})
+_APP_FIXES: Final = {
+    APP_UNREACHABLE: "start the app; the host itself runs.",
+    APP_UNHEALTHY: "read the app's log to see why it fails its health check.",
+    APP_UNRESPONSIVE: "check whether the app is frozen or overloaded, and restart it if needed.",
+}
+_HOST_FIX: Final = (
+    "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
+)
 
 Owns = Callable[[str], bool]
 
@@ -245,10 +258,7 @@ class HostWatch:
                 "hosts": _names(group),
                 "at": f" ({named(addresses)})" if addresses else "",
                 "why": ", ".join(reasons),
-                "next": "start the app; the host itself runs."
-                if reason == "app_unreachable"
-                else "check that smartgw host is running. With systemd: "
-                "systemctl status 'smartgw-host@*'",
+                "next": _APP_FIXES.get(reason, _HOST_FIX),
             }
             yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, apps=apps)
 
@@ -293,12 +303,15 @@ class HostWatch:
         waiting = [
             record
             for record in self._sick.values()
-            if record.reason == "app_unreachable" and not wanted.isdisjoint(record.apps)
+            if record.reason in _APP_FIXES and not wanted.isdisjoint(record.apps)
         ]
         if waiting:
             hosts = _names(waiting)
             facts["why"] = f"{hosts} joined, but cannot reach the app"
             facts["next"] = f"Start the app. If it is running, the log of {hosts} has the reason."
+            if all(record.reason != APP_UNREACHABLE for record in waiting):
+                facts["why"] = f"{hosts} joined, but the app fails its health check"
+                facts["next"] = f"Fix the app. The log of {hosts} has the result of the check."
         subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, subject)
 

@@ -40,6 +40,7 @@ class ProblemId(StrEnum):
     GATEWAY_OVERLOADED = "gateway_overloaded"
     GATEWAY_SILENT = "gateway_silent"
     HOST_DUPLICATE = "host_duplicate"
+    HOST_FAILING = "host_failing"
     HOST_NOT_ENROLLED = "host_not_enrolled"
     HOST_UNPROVEN = "host_unproven"
     HOSTNAME_SHADOWED = "hostname_shadowed"

@@ -26,6 +26,8 @@ SLOWER_BY: Final = 250.0
 FAILING: Final = 0.05
 MIN_PLUGIN_FAILURES: Final = 3
 """Failures in a minute from which a plugin is reported, however little traffic its app has."""
+CONSECUTIVE_FAILURES: Final = 5
+"""Failures of a host after which the load balancer throttles it (3.7)."""
 CALM: Final = 5.0
 """A client over its limit has stopped if none of its requests was refused for so long."""
 AT_ONCE: Final = 100
@@ -53,13 +55,19 @@ CauseOf = Callable[[str, str], str]
 class AppMinute:
     """The requests of an app in the last minute, by host, refused client and reason of an error.
 
-    `refused_at`: when one was last refused.
+    `refused_at`: when one was last refused. `unanswered`: requests without a response, by host.
     """
 
     hosts: dict[str, HostCounts] = field(default_factory=dict)
     refused: dict[str, int] = field(default_factory=dict)
     errors: dict[str, int] = field(default_factory=dict)
+    unanswered: dict[str, int] = field(default_factory=dict)
     refused_at: float = 0.0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is counted."""
+        return not (self.hosts or self.refused or self.errors or self.unanswered)
 
     def total(self, *, everywhere: bool = True) -> HostCounts:
         """Return the sum of all hosts.
@@ -177,10 +185,12 @@ class TrafficWatch:
             add_up(self._minute.setdefault(app_id, AppMinute()).refused, client, sign * count)
         for (app_id, reason), count in counts.errors.items():
             add_up(self._minute.setdefault(app_id, AppMinute()).errors, reason, sign * count)
-        for app_id, _ in chain(counts.hosts, counts.refused, counts.errors):
+        for (app_id, host_id), count in counts.unanswered.items():
+            add_up(self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count)
+        for app_id, _ in chain(counts.hosts, counts.refused, counts.errors, counts.unanswered):
             self._due[app_id] = None
             left = self._minute.get(app_id)
-            if left is not None and not (left.hosts or left.refused or left.errors):
+            if left is not None and left.is_empty:
                 del self._minute[app_id]
 
     def _pass(self, step: TrafficCounts) -> None:
@@ -211,12 +221,65 @@ class TrafficWatch:
         if app.refused and now - app.refused_at < CALM:
             yield _limited(app_id, app.refused, total.requests, limit_of(app_id))
         yield from _plugins(app_id, app.errors, total.requests, cause_of)
+        yield from self._failing_hosts(app_id, app)
         if total.requests >= LEAST:
             if total.failed >= FAILING * total.requests:
                 yield _failing(app_id, app, total)
             usual = self._usual.get(app_id, {})
             if sum(usual.values()) >= LEAST:
                 yield from _slow(app_id, app, total, median_ms(usual))
+
+    def _failing_hosts(self, app_id: str, app: AppMinute) -> Iterator[PartFault]:
+        """Yield a fault for each host whose latest requests have all failed.
+
+        The load balancer sends such a host so few requests that the app's error rate stays low.
+        """
+        with_errors = {host_id for host_id, host in app.hosts.items() if host_id and host.failed}
+        working = {host_id for host_id, host in app.hosts.items() if host_id and _successes(host)}
+        for host_id in sorted(with_errors | app.unanswered.keys()):
+            errors, unanswered = self._failure_streak(app_id, host_id)
+            throttled = len(working) > (host_id in working)
+            # The errors of an app's only host are those of the app, which `app_failing` reports.
+            if (errors + unanswered if throttled else unanswered) >= CONSECUTIVE_FAILURES:
+                yield _failing_host(app_id, host_id, errors, unanswered, throttled=throttled)
+
+    def _failure_streak(self, app_id: str, host_id: str) -> tuple[int, int]:
+        """Return a host's 5xx and missing responses since the last step with a success."""
+        key = app_id, host_id
+        errors = 0
+        unanswered = 0
+        for step in reversed(self._steps):
+            if (host := step.hosts.get(key)) is not None:
+                if _successes(host):
+                    break
+                errors += host.failed
+            unanswered += step.unanswered.get(key, 0)
+        return errors, unanswered
+
+
+def _successes(host: HostCounts) -> int:
+    return sum(host.statuses[1:5])
+
+
+def _failing_host(
+    app_id: str, host_id: str, errors: int, unanswered: int, *, throttled: bool
+) -> PartFault:
+    kinds = (("a 5xx status", errors), ("no response", unanswered))
+    fix = f"Check the app on {host_id}."
+    effect = "Clients get errors or wait in vain."
+    if throttled:
+        fix += f" To take the host out now: smartgw drain --host {host_id}"
+        effect = "The host is throttled until it succeeds again. The requests that it gets fail."
+    facts = {
+        "host": host_id,
+        "app": app_id,
+        "failed": errors + unanswered,
+        "what": " or ".join(kind for kind, count in kinds if count),
+        "effect": effect,
+        "next": fix,
+    }
+    subject = Subject(SubjectKind.HOST, host_id)
+    return PartFault(ProblemId.HOST_FAILING, facts, subject, requests=errors + unanswered)
 
 
 def _is_slow(host: HostCounts, usual: float) -> bool:

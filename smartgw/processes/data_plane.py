@@ -322,6 +322,8 @@ class LocalDataPlane:
             self.pools.dialler.learn(host)
             self.pools.follow(host.host_id, self._table.entry(host.host_id), host.cut)
             self.pools.restrict(host.host_id, host.may_carry)
+            if host.unresponsive:
+                self.pools.move_reads(host.host_id)
 
     def declare(self, apps: Collection[str], complete: bool) -> None:
         """Set the apps that exist without an announcement."""

@@ -77,6 +77,16 @@ _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _SECTION_SAMPLES: Final = 8
 """Served requests of each batch whose section of the app is recorded."""
+_NO_RESPONSE: Final = frozenset(
+    (
+        Reason.UPSTREAM_TIMEOUT.value,
+        Reason.UPSTREAM_SILENT.value,
+        Reason.UPSTREAM_RESET.value,
+        Reason.UPSTREAM_MALFORMED.value,
+    )
+)
+_GAVE_UP_SECONDS: Final = 10.0
+"""A client that leaves without a response after so long has given up on the host."""
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
@@ -197,6 +207,10 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         elif samples and 0 < status < 400:
             samples -= 1
             into.serve(app_id, section_bit(entry[_METHOD], entry[TARGET]))
+        if not 0 < status < 500 and (host_id := entry[_HOST]) is not None:
+            gave_up = status == 0 and duration >= _GAVE_UP_SECONDS
+            if gave_up or reason in _NO_RESPONSE:
+                into.count_unanswered(app_id, host_id)
         if entry[_COST] is not None or reason in _UNKNOWN:
             _count_call(entry, into)
         if entry[_FORWARD] is not None and (cluster := entry[_CLUSTER]) is not None:

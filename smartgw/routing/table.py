@@ -41,6 +41,7 @@ class HostUpdate:
         drained: the host is healthy, but an operator drained it.
         http2: the host's app speaks HTTP/2.
         version, region: as the host announces them, for upstreams of some hosts (15.9).
+        unresponsive: the host reports that its app is frozen, so waiting reads move elsewhere.
     """
 
     host_id: str
@@ -56,6 +57,7 @@ class HostUpdate:
     http2: bool = False
     version: str = ""
     region: str = ""
+    unresponsive: bool = False
 
     def may_carry(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""

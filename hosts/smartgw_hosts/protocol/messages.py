@@ -7,7 +7,7 @@ subject, which names cluster, host and kind.
 from dataclasses import dataclass
 from enum import StrEnum
 from json import dumps
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.identity import (
@@ -58,6 +58,18 @@ _CONTEXTS = {
 }
 
 
+APP_UNREACHABLE: Final = "app_unreachable"
+APP_UNHEALTHY: Final = "app_unhealthy"
+APP_UNRESPONSIVE: Final = "app_unresponsive"
+UNREADY_REASONS: Final = {
+    APP_UNREACHABLE: "the app takes no connections, or no HTTP/2; start it, or correct its "
+    "sidecar's URL",
+    APP_UNHEALTHY: "the app fails its health check; the host's log has the response status",
+    APP_UNRESPONSIVE: "the app does not respond in time; it may be frozen or overloaded",
+}
+"""The reasons that a host can give for not being ready, each with its text for operators."""
+
+
 class MessageFault(StrEnum):
     """Why a message, or an app in it, is refused. Counters and the status show it."""
 
@@ -100,6 +112,7 @@ class Description:
         region, version: printable text of at most 64 bytes, or empty.
         ready: the app accepts connections (contract 3.7).
         http2: the app speaks HTTP/2, which then follows the challenge.
+        unready_reason: a key of `UNREADY_REASONS`. It has no meaning while `ready` is true.
     """
 
     address: str
@@ -110,6 +123,7 @@ class Description:
     version: str
     ready: bool = True
     http2: bool = False
+    unready_reason: str = APP_UNREACHABLE
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,6 +320,8 @@ def description_members(described: Description) -> dict[str, object]:
     }
     if not described.ready:
         members["ready"] = False
+        if described.unready_reason != APP_UNREACHABLE:
+            members["reason"] = described.unready_reason
     if described.http2:
         members["http2"] = True
     return members
@@ -322,6 +338,9 @@ def read_description(members: dict[str, object]) -> Description:
         raise ValueError(f"weight: must be {WEIGHTS.start} to {WEIGHTS.stop - 1}")
     ready = "ready" not in members or _take(members, "ready", bool)
     http2 = "http2" in members and _take(members, "http2", bool)
+    given = members.get("reason")
+    # A newer host may give a reason that this version does not know.
+    reason = given if isinstance(given, str) and given in UNREADY_REASONS else APP_UNREACHABLE
     apps = _read_apps(members)
     region, version = _text(members, "region"), _text(members, "version")
     try:
@@ -332,7 +351,7 @@ def read_description(members: dict[str, object]) -> Description:
         parse_address(address)
     except AddressRefused as error:
         raise BusMessageRefused(MessageFault.BAD_ADDRESS, f"address: {error}") from None
-    return Description(address, apps, key, weight, region, version, ready, http2)
+    return Description(address, apps, key, weight, region, version, ready, http2, reason)
 
 
 def _read_apps(members: dict[str, object]) -> tuple[str, ...]:

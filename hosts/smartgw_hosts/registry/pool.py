@@ -12,6 +12,7 @@ from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
+    UNREADY_REASONS,
     BusMessageRefused,
     Description,
     Message,
@@ -45,7 +46,6 @@ _P, _H, _U = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 _PARTS = ("tickets", "clock", "grants", "leases", "checks", "move_checks", "removals")
 """Attributes with a `dump` of their own."""
 
-_UNREADY = "the app takes no connections, or no HTTP/2; start it, or correct its sidecar's URL"
 UNHEARD_RATE = 100.0
 """Maximum challenges per second to all hosts whose heartbeats a degraded NATS does not deliver."""
 RECORD_BYTES = 1024
@@ -451,8 +451,9 @@ class Pool:
         return host.record.state is _H or self._degraded or self._leases.fresh(host.heard, now)
 
     def _withdraw(self, host: Host, now: float) -> None:
-        """Stop requests to a host that reports that its app accepts no connections (3.7)."""
-        self._move(host, Event.UNREADY, "app_unreachable", now, _UNREADY)
+        """Stop requests to a host that reports that its app is not ready (3.7)."""
+        reason = host.description.unready_reason
+        self._move(host, Event.UNREADY, reason, now, UNREADY_REASONS[reason])
 
     def _check_move(self, host: Host, now: float) -> None:
         record, address = host.record, host.record.pending_address

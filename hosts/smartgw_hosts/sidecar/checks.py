@@ -6,9 +6,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
+from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNRESPONSIVE
 from smartgw_hosts.sidecar.provider import Provider
 
-CHECK_TIMEOUT: Final = 5.0
+CHECK_TIMEOUT: Final = 3.0
 """Seconds for the response head. An app that takes longer counts as frozen."""
 FOREIGN_HOST: Final = "smartgw-host-check.example"
 HOST_REJECTIONS: Final = (400, 403, 421)
@@ -27,6 +28,14 @@ class _Response(NamedTuple):
 
     status: int
     redirect: str = ""
+    timed_out: bool = False
+
+
+class AppFailure(NamedTuple):
+    """Why an app gets no requests: a `reason` for the gateways, and a `text` for the log."""
+
+    reason: str
+    text: str
 
 
 async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Response:
@@ -47,6 +56,8 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
                 if (status := int(found[1])) >= 200:
                     redirect = _LOCAL_REDIRECT.search(head) if 300 <= status < 400 else None
                     return _Response(status, redirect[1].decode() if redirect else "")
+    except TimeoutError:
+        return _Response(0, timed_out=True)
     except (OSError, EOFError, asyncio.LimitOverrunError):
         pass
     finally:
@@ -54,19 +65,25 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
     return _Response(0)
 
 
-async def health_failure(dial: Dial, provider: Provider) -> str:
-    """Run the health check once. Return why it failed, or an empty string if it passed.
+async def health_failure(dial: Dial, provider: Provider) -> AppFailure | None:
+    """Run the health check once. Return why it failed, or None if it passed.
 
     Raises:
         OSError: the connection cannot be opened.
     """
     assert provider.check is not None
-    status, _ = await _get(dial, provider, provider.check, provider.own_host)
-    if 200 <= status < 400:
-        return ""
-    result = f"status {status}" if status else f"no valid response within {CHECK_TIMEOUT:g} s"
+    response = await _get(dial, provider, provider.check, provider.own_host)
+    if 200 <= response.status < 400:
+        return None
+    if response.timed_out:
+        reason = APP_UNRESPONSIVE
+        result = f"no response within {CHECK_TIMEOUT:g} s"
+    else:
+        reason = APP_UNHEALTHY
+        result = f"status {response.status}" if response.status else "no valid response"
     # The query may contain a token.
-    return f"fails its health check at {provider.check.partition('?')[0]} ({result})"
+    path = provider.check.partition("?")[0]
+    return AppFailure(reason, f"fails its health check at {path} ({result})")
 
 
 async def host_header_advice(dial: Dial, provider: Provider, host: str = FOREIGN_HOST) -> str:

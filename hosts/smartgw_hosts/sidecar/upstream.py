@@ -35,10 +35,12 @@ from smartgw_hosts.http.heads import (
 )
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.protocol.messages import APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.sidecar.checks import (
     FOREIGN_HOST,
     HOST_REJECTIONS,
+    AppFailure,
     health_failure,
     host_header_advice,
 )
@@ -60,7 +62,7 @@ LOOK_AWAY: Final = 0.1
 FAR: Final = 10
 """Both are so many times longer for a provider, which is not ours to keep busy."""
 CHECK_INTERVAL: Final = 2.0
-"""Seconds between health checks."""
+"""Seconds from the start of one health check to the start of the next."""
 CHECK_STREAK: Final = 2
 """Consecutive check results that change the app's state, as for URLs in rules (contract 15.10)."""
 PROBE_INTERVAL: Final = 60.0
@@ -432,13 +434,20 @@ def _fault_of(error: OSError) -> str:
     return f"{what}: waiting for it; start it, or correct its URL"
 
 
+def _connect_failure(error: OSError) -> AppFailure:
+    # A connection to a frozen app times out once the app's listen queue is full.
+    reason = APP_UNRESPONSIVE if isinstance(error, TimeoutError) else APP_UNREACHABLE
+    return AppFailure(reason, _fault_of(error))
+
+
 class AppPool:
     """The connections to the app at `host`, `port`.
 
     Attributes:
         up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set. With a
             health check, it also passes that check.
-        on_change: called with `up` when it changes (contract 3.7).
+        reason: why the app is not `up`, as a key of `UNREADY_REASONS`.
+        on_change: called with `up` when it or `reason` changes (contract 3.7).
         seen: set after the first result of `watch`.
         provider: changes the requests, or None.
         tls: None if the app is spoken to without.
@@ -458,6 +467,7 @@ class AppPool:
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
         self._resolver = CachingResolver()
         self.up = True
+        self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None
         self.seen = asyncio.Event()
         self._open: set[AppConnection] = set()
@@ -503,11 +513,11 @@ class AppPool:
         except OSError as error:
             # One that began before the app was back says nothing of it.
             if error.errno not in _OWN_FAULTS and self._connected_at < began:
-                self._turn(_fault_of(error))
+                self._turn(_connect_failure(error))
             raise
         self._connected_at = time.monotonic()
         if not self._http2 and not self._checked:
-            self._turn("")
+            self._turn(None)
         return made
 
     async def _open_transport(self, make: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
@@ -549,19 +559,28 @@ class AppPool:
             self.up = False
             self.on_change(False)
         streak = 0
+        passed_before = False
         while True:
+            due = time.monotonic() + CHECK_INTERVAL
             try:
                 failure = await health_failure(self.dial, self.provider)
             except OSError as error:
                 if error.errno in _OWN_FAULTS:
                     await asyncio.sleep(CHECK_INTERVAL)
                     continue
-                failure = _fault_of(error)
-            streak = streak + 1 if self.up == bool(failure) else 0
+                failure = _connect_failure(error)
+            passed = failure is None
+            if passed != passed_before:
+                streak = 0
+            passed_before = passed
+            streak = streak + 1 if self._changes_state(failure) else 0
             if not self.seen.is_set():
                 streak = 0
-                if failure:
-                    _log.warning("app at %s %s", self._address, failure)
+                if failure is not None:
+                    _log.warning("app at %s %s", self._address, failure.text)
+                    if self._changes_state(failure):
+                        self.reason = failure.reason
+                        self.on_change(False)
                 else:
                     self.up = True
                     self.on_change(True)
@@ -570,7 +589,7 @@ class AppPool:
                 streak = 0
                 self._turn(failure)
             await self._probe_host_header()
-            await asyncio.sleep(CHECK_INTERVAL)
+            await asyncio.sleep(max(0.0, due - time.monotonic()))
 
     def suspect_host_header(self, host: str = FOREIGN_HOST) -> None:
         """Have `watch` test whether the app rejects this Host header, and log the fix if so."""
@@ -602,18 +621,25 @@ class AppPool:
         speaks = await speaks_http2(reader, transport)
         transport.close()
         remedy = "leave out --http2, or have it speak that without TLS"
-        self._turn("" if speaks else f"does not answer by HTTP/2: {remedy}")
+        failure = AppFailure(APP_UNREACHABLE, f"does not answer by HTTP/2: {remedy}")
+        self._turn(None if speaks else failure)
 
-    def _turn(self, fault: str) -> None:
+    def _changes_state(self, failure: AppFailure | None) -> bool:
+        if failure is None:
+            return not self.up
+        return self.up or failure.reason != self.reason
+
+    def _turn(self, failure: AppFailure | None) -> None:
         """Record whether requests can reach the app, and log each change."""
-        if self.up == (not fault):
+        if not self._changes_state(failure):
             return
-        self.up = not fault
-        if self.up:
+        self.up = failure is None
+        if failure is None:
             _log.info("app at %s is back", self._address)
         else:
+            self.reason = failure.reason
             self._gone.set()
-            _log.warning("app at %s %s", self._address, fault)
+            _log.warning("app at %s %s", self._address, failure.text)
         self.on_change(self.up)
 
     def keep(self, connection: AppConnection) -> None:

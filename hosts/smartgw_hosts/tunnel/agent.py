@@ -17,7 +17,7 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
-from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT, check_shutdown_timeout
 from smartgw_hosts.sidecar.deployments import pool_for
@@ -154,10 +154,11 @@ class TunnelAgent:
         await self._superseded.wait()
         raise Superseded(f"a newer process of host {self._host_id} has its tunnels")
 
-    def update(self, *, ready: bool) -> None:
-        """Tell gateways whether the app accepts connections (contract 3.7)."""
-        if ready != self._description.ready:
-            self._description = replace(self._description, ready=ready)
+    def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
+        """Tell gateways whether the app can serve requests, and why not (contract 3.7)."""
+        before = self._description
+        if ready != before.ready or (not ready and reason != before.unready_reason):
+            self._description = replace(before, ready=ready, unready_reason=reason)
             self._replace_tunnels()
 
     def _replace_tunnels(self) -> None:
@@ -187,7 +188,7 @@ class TunnelAgent:
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         if self._description.http2:
             self.pool = Http2Apps(self._app, self._flush_queue)
-        self._app.on_change = lambda up: self.update(ready=up)
+        self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         if self.guard is not None:
             self.guard.start()

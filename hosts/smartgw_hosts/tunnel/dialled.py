@@ -9,7 +9,7 @@ from typing import Final
 
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import Message, MessageFault, MessageKind
+from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageFault, MessageKind
 from smartgw_hosts.registry.grants import Grant, divide
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tunnel.opening import TunnelOpening
@@ -228,7 +228,8 @@ class TunnelledHosts:
             reason = "left" if in_order else "tunnels_lost"
             detail = "" if in_order else "the host's log says why it does not come back"
         elif not said.ready:
-            reason = "app_unreachable"
+            reason = said.unready_reason
+            detail = UNREADY_REASONS[reason]
         else:
             state, reason, detail = HostState.HEALTHY, _READY, _count(host)
         verified = host.record.verified_at

@@ -38,6 +38,7 @@ _KEEPALIVE_WATCH = 0.05
 _SUSPECT_SECONDS = 10.0
 _LATELY = 1.5
 _PAUSE_SECONDS = 0.2
+_MOVE_AGAIN_SECONDS = 1.0
 
 ANSWER_FOR = {
     Proof.REFUSED: Reason.UPSTREAM_UNPROVEN,
@@ -683,6 +684,7 @@ class Pools:
         """Who has idle connections, and perhaps some that have none any more."""
         self._links: dict[HostEntry, HostPool] = {}
         self._by_host: dict[str, list[HostPool]] = {}
+        self._moving: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self.configure(settings)
 
@@ -824,6 +826,26 @@ class Pools:
                 self.handler.run(exchange, self.handler.fell_silent)
                 left = left or stream.unanswered is not None
         return left
+
+    def move_reads(self, host_id: str) -> None:
+        """Retry elsewhere the reads that wait at a host whose app is frozen (contract 3.7).
+
+        This repeats until the host is back or no request waits, because the retry budget may
+        not cover all reads at once, and another host may appear later.
+        """
+        if host_id not in self._moving:
+            self._moving.add(host_id)
+            self._move_reads(host_id)
+
+    def _move_reads(self, host_id: str) -> None:
+        left = False
+        for link in list(self._by_host.get(host_id, ())):
+            if link.retired and self.desert(link.streams(link.endpoints[0])):
+                left = True
+        if left:
+            self.loop.call_later(_MOVE_AGAIN_SECONDS, self._move_reads, host_id)
+        else:
+            self._moving.discard(host_id)
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
         """Run an attempt to connect as a task, and keep a reference to it."""

@@ -335,7 +335,7 @@ def host_reasons() -> set[str]:
             for part in ast.walk(value):
                 if isinstance(part, ast.Constant) and isinstance(part.value, str) and part.value:
                     found.add(part.value)
-    return found
+    return found | messages.UNREADY_REASONS.keys()
 
 
 CLOSED_SETS: list[tuple[str, str, set[str]]] = [

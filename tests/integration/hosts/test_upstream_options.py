@@ -126,7 +126,7 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
         provider = Provider(read_app_address(app.address), check="/healthz")
         with sidecar(app.port, provider=provider, on_app=reported.append) as running:
             assert get(running, "/early") == 502
-            assert reported == [False]
+            assert set(reported) == {False}
             healthy.set()
             wait_until(lambda: get(running) == 200 and reported[-1])
             healthy.clear()

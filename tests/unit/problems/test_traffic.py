@@ -73,7 +73,8 @@ def test_an_app_that_fails() -> None:
     """17.8: 5 % of the answers are the app's own 5xx; those of the gateway are none of these."""
     traffic = Traffic()
     assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
-    (problem,) = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
+    problem, host = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
+    assert host.id == "host_failing"
     assert "20 of 80 answers of the last minute are its own 5xx, all from shop-2." in (
         problem.message
     )
@@ -161,3 +162,25 @@ def test_the_median() -> None:
         counts = TrafficCounts()
         counts.count("a", "h", 200, ms / 1000)
         assert 0.7 < median_ms(counts.hosts["a", "h"].times) / ms < 1.5
+
+
+def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
+    """17.8: from five failures in a row until its next success."""
+    watch = TrafficWatch(0.0)
+
+    def step(now: float, *statuses: int) -> list[Problem]:
+        counts = TrafficCounts()
+        for _ in range(200):
+            counts.count("shop", "shop-1", 200, 0.01)
+        for status in statuses:
+            counts.count("shop", "shop-2", status, 0.01)
+        list(watch.faults(now, lambda app: 600, lambda app: False))
+        watch.add(counts, now)
+        return list(judge(watch.faults(now, lambda app: 600, lambda app: False), GATEWAY))
+
+    assert step(0.0, 200, 200) == []
+    assert step(STEP, 500, 500, 500) == []
+    (problem,) = step(2 * STEP, 500, 500)
+    assert problem.message == "shop-2 fails every request for shop: the last 5 got a 5xx status."
+    assert "throttled" in problem.effect
+    assert step(3 * STEP, 404) == []

@@ -1,0 +1,147 @@
+"""Frozen and failing apps behind a running sidecar or tunnel host (contract 3.7, 17.8)."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+
+from tests.support.federation import Federation
+from tests.support.gateway import Gateway, Sidecar, wait_until
+from tests.support.servers import Server
+from tests.support.tunnel_hosts import DiallingHost
+from tests.support.upstreams import Connection, Request, Upstream, each
+
+CHECK = ("--upstream-check", "/healthz")
+WAIT_SECONDS = 45.0
+
+
+class CheckedSidecar(Sidecar):
+    def command(self) -> list[str]:
+        return [*super().command(), *CHECK]
+
+
+class App:
+    """An app that can be frozen, or made to fail."""
+
+    def __init__(self) -> None:
+        self.running = threading.Event()
+        self.running.set()
+        self.status = "200 OK"
+        self.received: list[bytes] = []
+        self.server = Upstream(each(self._respond))
+
+    def _respond(self, connection: Connection, request: Request) -> None:
+        self.received.append(request.raw_target)
+        self.running.wait()
+        connection.reply(b"owner", self.status)
+
+    def close(self) -> None:
+        self.running.set()
+        self.server.close()
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    with Federation(tmp_path_factory.mktemp("health"), ("c1", "c2")) as made:
+        yield made
+
+
+@pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
+def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: str) -> None:
+    owner = clusters.clusters["c1"]
+    gateway = clusters.gateways["c1"]
+    app_id = clusters.app("c1")
+    host_id = owner.new_host_id()
+    standby = clusters.host("c2", app_id, each(lambda connection, _: connection.reply(b"standby")))
+    hostname = standby.hostname
+
+    def wait_for_reason(reason: str) -> None:
+        wait_until(lambda: gateway.reason(host_id) == reason, WAIT_SECONDS, what=reason)
+        wait_until(
+            lambda: any(reason in one["message"] for one in problems(gateway)),
+            what=f"a problem that names {reason}",
+        )
+
+    with ThreadPoolExecutor(3) as pool, closing(App()) as app:
+        host: Server
+        if kind == "sidecar":
+            host = CheckedSidecar(owner, host_id, [app_id], app.server.port, raw=False)
+        else:
+            url = f"http://127.0.0.1:{gateway.port}"
+            host = DiallingHost(owner, app_id, host_id, app.server.port, url, *CHECK)
+        with host:
+            wait_until(lambda: gateway.ask(hostname).body == b"owner")
+            app.running.clear()
+            write = pool.submit(gateway.ask, hostname, "/write", "POST")
+            local = pool.submit(gateway.ask, hostname, "/local")
+            forwarded = pool.submit(clusters.gateways["c2"].ask, hostname, "/forwarded")
+            wait_until(lambda: {b"/write", b"/local", b"/forwarded"} <= set(app.received))
+            assert local.result().body == b"standby"
+            assert forwarded.result().body == b"standby"
+            assert gateway.ask(hostname).body == b"standby"
+            wait_for_reason("app_unresponsive")
+
+            app.status = "500 Broken"
+            app.running.set()
+            assert write.result().status == 500
+            assert app.received.count(b"/write") == 1
+            assert all(request.method == "GET" for request in standby.upstream.requests)
+            wait_for_reason("app_unhealthy")
+            assert gateway.ask(hostname).body == b"standby"
+
+            app.status = "200 OK"
+            wait_until(lambda: gateway.ask(hostname).body == b"owner", WAIT_SECONDS)
+
+
+def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
+    """Its clients give up long before the gateway's own timeout."""
+    gateway = clusters.gateways["c1"]
+    host = clusters.host("c1", clusters.app("c1"), each(lambda connection, request: None))
+    with ExitStack() as stack:
+        for _ in range(5):
+            client = stack.enter_context(gateway.downstream())
+            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        wait_until(lambda: len(host.upstream.requests) == 5)
+        time.sleep(10.1)  # the clients' patience; any longer wait has the same result
+    expected = f"{host.host_id} fails every request for {host.app}: the last 5 got no response."
+    wait_until(lambda: expected in (one["message"] for one in problems(gateway)))
+
+
+def problems(gateway: Gateway) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
+    return [one for one in found if one["resolved_at"] is None]
+
+
+def hang_up(connection: Connection, request: Request) -> None:
+    raise EOFError
+
+
+def fail(connection: Connection, request: Request) -> None:
+    connection.reply(b"", "500 Broken")
+
+
+@pytest.mark.parametrize("what", ["a 5xx status", "no response"])
+def test_a_throttled_host_is_a_problem(clusters: Federation, what: str) -> None:
+    gateway = clusters.gateways["c1"]
+    good = clusters.host("c1", clusters.app("c1"))
+    bad = clusters.host("c1", good.app, each(hang_up if what == "no response" else fail))
+
+    def reported() -> bool:
+        for _ in range(10):
+            gateway.ask(good.hostname, "/", "POST")
+        return any(
+            one["id"] == "host_failing"
+            and one["message"].startswith(f"{bad.host_id} fails every request")
+            and what in one["message"]
+            and "throttled" in one["effect"]
+            for one in problems(gateway)
+        )
+
+    wait_until(reported, WAIT_SECONDS)
