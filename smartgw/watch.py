@@ -415,7 +415,7 @@ class ProblemWatch:
 
     async def _search(self, now: float) -> list[PartFault]:
         """Return all faults. Requests go on while the apps of lost hosts are looked at."""
-        faults = list(self._gateway.faults())
+        faults = [*self._gateway.faults(), *self.usage.faults()]
         since = time.monotonic()
         for fault in self._of_hosts(now):
             if fault is not None:

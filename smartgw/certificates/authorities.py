@@ -47,6 +47,7 @@ class Authorities:
         self._bucket, self._vault, self._wall = bucket, vault, wall
         self._making = asyncio.Lock()
         self._accounts: dict[str, Account] = {}
+        self._account_key = b""
 
     def names(self, name: str) -> tuple[str, ...]:
         """Return the authorities that may sign for a hostname, in order of preference."""
@@ -57,9 +58,13 @@ class Authorities:
 
     async def account(self, authority: str) -> Account:
         """Return the account with an authority. Raises StateUnavailable, Locked."""
+        key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
+        if key[0] != self._account_key:
+            # A restore can bring back an earlier account.
+            self._account_key = key[0]
+            self._accounts.clear()
         account = self._accounts.get(authority)
         if account is None or account.contact != self._settings().certs.contact:
-            key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
             url = KNOWN.get(authority, authority)
             certs = self._settings().certs
             named = (one for one in certs.external_accounts if one.authority == authority)
@@ -67,11 +72,8 @@ class Authorities:
                 (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
                 None,
             )
-            # Another task may have created the account while this one waited for the key.
-            account = self._accounts.get(authority)
-            if account is None or account.contact != certs.contact:
-                account = Account(url, key[0], certs.authority_ca, external, certs.contact)
-                self._accounts[authority] = account
+            account = Account(url, key[0], certs.authority_ca, external, certs.contact)
+            self._accounts[authority] = account
         return account
 
     async def register(self) -> None:

@@ -5,15 +5,21 @@ Each gateway holds all of it in a file. A write names the revision that it repla
 
 import asyncio
 import contextlib
+import logging
 import sqlite3
-from collections.abc import Callable, Collection
+import time
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Final
 
 from smartgw.certificates.kept import KeptRecords, is_damage
+from smartgw.certificates.records import expiry_of, must_survive, with_certificate_of
+from smartgw.problems.problem import PartFault
 from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.durable import Conflict, StateUnavailable
-from smartgw.state.follow import BucketFollower, Lost
+from smartgw.state.follow import BucketFollower, Lost, bucket_lost
 from smartgw.state.jetstream import JetStreamError
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import AnswerLost, BusRequests
@@ -25,6 +31,8 @@ TELL_SECONDS: Final = 5.0
 """After the start: a gateway serves by the file, and is ready sooner."""
 TIDY_SECONDS: Final = 3.0
 _LOOKS: Final = 20
+
+_log = logging.getLogger(__name__)
 
 
 class RecordBucket:
@@ -46,6 +54,8 @@ class RecordBucket:
         on_change: Callable[[Collection[str]], None],
     ) -> None:
         self.records = records
+        self._name = name
+        self._write_back: set[str] = set()
         self.unkept = ""
         self._on_change = on_change
         self._identity, self._revision = records.known
@@ -58,7 +68,7 @@ class RecordBucket:
         self._follower = BucketFollower(
             *(bus, self._requests, f"{inbox}.p", name, replicas, self),
             reconcile=reconcile,
-            history=1,
+            kind=BucketKind.CERTS,
         )
 
     def start(self) -> None:
@@ -93,6 +103,12 @@ class RecordBucket:
     def loaded(self) -> bool:
         """Whether all of it was read since the start, and told by `on_change`."""
         return self._caught_up and self._told
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the bucket has to be restored."""
+        if self._follower.needs_restore:
+            effect = "Existing certificates are still served, but none can be ordered or renewed."
+            yield bucket_lost(self._name, self.fault, effect)
 
     def revision(self, key: str) -> int:
         """Return what `write` expects of a record as it is known."""
@@ -153,6 +169,7 @@ class RecordBucket:
             await asyncio.sleep(TELL_SECONDS)
             try:
                 await asyncio.to_thread(self.records.check)
+                self._write_back.update(await asyncio.to_thread(self.records.unstored))
                 self._on_change(await asyncio.to_thread(self.records.others))
             except sqlite3.Error as error:
                 self._follower.lose(self._unwritten(error))
@@ -164,6 +181,20 @@ class RecordBucket:
             if self._untidy and self._sweep is None:
                 self._untidy = False
                 await self._write_down()
+            await self._refill()
+
+    async def _refill(self) -> None:
+        """Write back the records that this gateway kept when the bucket lost them."""
+        while self._write_back and not self.fault and self._sweep is None:
+            key = self._write_back.pop()
+            try:
+                if (entry := self.records.get(key)) is not None:
+                    await self.write(key, entry.value, entry.revision)
+            except Conflict:
+                pass  # another gateway has written the record
+            except (StateUnavailable, sqlite3.Error):
+                self._write_back.add(key)
+                return
 
     async def _write_down(self) -> None:
         """Wait until the disk has all that was taken."""
@@ -221,29 +252,61 @@ class RecordBucket:
                 if sweep is not None and swept and entry.revision < old <= sweep.floor:
                     sweep.rewound = True
                 return
-            self.records.put(entry)
+            self._write_back.discard(entry.key)
+            self.records.put(self._keep_certificate(entry, replaced=replaced))
         except sqlite3.Error as error:
             raise self._unwritten(error) from None
         self._untidy = True
         if not replaced:
             self._on_change((entry.key,))
 
+    def _keep_certificate(self, entry: KeyValueEntry, *, replaced: bool) -> KeyValueEntry:
+        """Return the entry, with this gateway's valid certificate if the entry would drop it.
+
+        That happens when a gateway without a copy starts an order in a recreated bucket, and when
+        a restored backup is so old that its certificate has expired.
+        """
+        if entry.value is None or not (replaced or b'"chain":""' in entry.value):
+            return entry
+        now = time.time()
+        own = self.records.get(entry.key)
+        if own is None or own.value == entry.value or (expiry_of(own) or 0) <= now:
+            return entry
+        expiry = expiry_of(entry)
+        if expiry is None or expiry > now:
+            return entry
+        self._write_back.add(entry.key)
+        return with_certificate_of(entry, own)
+
     async def end(self, sweep: FullSync) -> None:
         try:
             missing = await asyncio.to_thread(self.records.others, sweep.seen)
             latest = self.records.latest
             gone = [key for key in missing if sweep.replace or latest(key) <= sweep.floor]
-            for key in gone:
-                self.records.put(KeyValueEntry(key, None, 0, 0.0))
+            kept = [key for key in gone if self._keep_or_drop(key)]
             if sweep.replace:
                 self.records.end(keep=True)
         except sqlite3.Error as error:
             raise self._unwritten(error) from None
         self._identity, self._sweep, self._untidy = sweep.bucket, None, True
         self.unkept = ""
+        if kept:
+            _log.warning(
+                "certificates: %s lost %d records; writing them back", self._name, len(kept)
+            )
+            self._write_back.update(kept)
         if sweep.replace:
             self._hurry()
         self._on_change([*sweep.seen, *gone] if sweep.replace else gone)
+
+    def _keep_or_drop(self, key: str) -> bool:
+        """Process a record that the bucket lacks. Return whether this gateway keeps it."""
+        own = self.records.get(key)
+        if own is not None and must_survive(own, time.time()):
+            self.records.put(replace(own, revision=0))
+            return True
+        self.records.put(KeyValueEntry(key, None, 0, 0.0))
+        return False
 
     def abandon(self) -> None:
         if self._sweep is not None and self._sweep.replace:

@@ -15,6 +15,8 @@ from typing import Final
 
 from smartgw.state.desired import KeyValueEntry
 
+FILE: Final = "certificates.db"
+"""The name of the file in `state.dir`."""
 _BUSY: Final = 0.1
 """Seconds for which a write waits for that of another process: of the generation before."""
 _SCHEMA: Final = """
@@ -58,6 +60,11 @@ class RecordReader:
         question = "SELECT key, value, revision, time FROM records WHERE key = ?"
         row = self._read.execute(question, (key,)).fetchone()
         return None if row is None else KeyValueEntry(*row)
+
+    def entries(self) -> list[KeyValueEntry]:
+        """Return all records."""
+        rows = self._read.execute("SELECT key, value, revision, time FROM records")
+        return [KeyValueEntry(*row) for row in rows]
 
     def revisions(self, keys: Collection[str]) -> dict[str, int]:
         """Return the revisions of those of these records that exist."""
@@ -177,6 +184,13 @@ class KeptRecords(RecordReader):
         with contextlib.closing(_connect(self.path)) as database:
             rows: Iterable[tuple[str]] = database.execute("SELECT key FROM records")
             return [key for (key,) in rows if key not in seen]
+
+    def unstored(self) -> list[str]:
+        """Return the keys of the records that the bucket lacks, which have the revision 0."""
+        with contextlib.closing(_connect(self.path)) as database:
+            return [
+                key for (key,) in database.execute("SELECT key FROM records WHERE revision = 0")
+            ]
 
     def with_text(self, text: str) -> list[str]:
         """Return the keys of all records whose value has this text."""

@@ -24,6 +24,7 @@ from smartgw.certificates.held_order import HeldOrder
 from smartgw.certificates.hints import hint
 from smartgw.certificates.overview import Overview, state_of
 from smartgw.certificates.records import (
+    ACCOUNT,
     CERTIFICATES,
     CertificateRecord,
     NewerVersion,
@@ -66,6 +67,8 @@ MOST_STALE: Final = 1_000
 """Moments in the queue that names have no more, before they are taken out."""
 LONGEST_REST: Final = 3_600.0
 """Seconds for which no name is ordered while an authority is away, at most."""
+SKIP_SECONDS: Final = 600.0
+"""Seconds for which orders go to the next CA after one was unavailable."""
 _AT_A_TIME: Final = 50
 _LEAST_LIFE: Final = 6
 """A certificate with less than this part of its life left is told to operators."""
@@ -142,6 +145,7 @@ class CertificateOrders:
         self._turns = LookTurns(AT_ONCE)
         self._caught_up = False
         self._pauses: dict[str, _Pause] = {}
+        self._unavailable: dict[tuple[str, str], float] = {}
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
         self._registered_contact: str | None = None
@@ -203,6 +207,8 @@ class CertificateOrders:
     def _changed(self, key: str, *, fresh: bool = False) -> None:
         if key.startswith(f"{GATEWAYS}."):
             self._witnesses.changed(key)
+        if key == ACCOUNT and self._registering is not None and self._registering.done():
+            self._registering = None  # a restore may have brought back another account
         if not key.startswith(f"{CERTIFICATES}."):
             return
         name, known, order = name_of(key), None, None
@@ -381,7 +387,9 @@ class CertificateOrders:
             self._obstacles[name] = obstacle.value
             return AGAIN if obstacle in (Obstacle.NOT_YET, Obstacle.BUSY) else COVERED
         authorities = self.authorities.names(name)
-        authority = authorities[turn(record.failures, len(authorities))]
+        first = turn(record.failures, len(authorities))
+        in_order = (*authorities[first:], *authorities[:first])
+        authority = self._available(in_order, tenant) or in_order[0]
         place = site.shown_at
         if site.way is Way.DNS and place is None and authority != LOCAL:
             changes = self._zone_changes
@@ -414,11 +422,22 @@ class CertificateOrders:
         if not reason:
             self._resume(tenant)
         elif follows is not None and not follows.failed:
-            self._pause(tenant, reason)
+            self._unavailable[tenant, authority] = self._wall() + SKIP_SECONDS
+            if self._available(in_order, tenant) is None:
+                # After the pause, every CA gets another try.
+                for other in in_order:
+                    self._unavailable.pop((tenant, other), None)
+                self._pause(tenant, reason)
         return 0.0
 
+    def _available(self, authorities: Sequence[str], tenant: str) -> str | None:
+        """Return the first CA that has not recently been unavailable for a tenant, or None."""
+        now = self._wall()
+        self._unavailable = {key: until for key, until in self._unavailable.items() if until > now}
+        return next((ca for ca in authorities if (tenant, ca) not in self._unavailable), None)
+
     def _pause(self, tenant: str, reason: str) -> None:
-        """Delay orders, because an authority is down or an operator has to act.
+        """Delay orders, because every CA is down or needs an operator to act.
 
         A tenant's domain may have provoked the error, so it pauses only that tenant's orders. An
         error in one of the platform's orders pauses all of them.

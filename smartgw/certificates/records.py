@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final, Self, TypeGuard
 
+from smartgw.state.desired import KeyValueEntry
 from smartgw_certs.refusals import Consequence
 from smartgw_certs.schedule import (
     MOST_FAILURES,
@@ -190,6 +191,43 @@ class CertificateRecord:
         if len(record.window) != 2 or len(record.key) > _MAX_KEY:
             raise ValueError("window, key: of another length")
         return record
+
+
+def expiry_of(entry: KeyValueEntry) -> int | None:
+    """Return when the certificate in a record expires, or 0 if none has been issued yet.
+
+    Return None if the entry is not a readable certificate record.
+    """
+    try:
+        record = CertificateRecord.decode(entry.key, entry.value or b"")
+    except ValueError:
+        return None
+    return record.not_after if record.chain else 0
+
+
+def must_survive(entry: KeyValueEntry, now: float) -> bool:
+    """Return whether a record is a valid certificate, the ACME account or a private CA.
+
+    Gateways never delete these, so a bucket that lacks one has lost it.
+    """
+    return entry.key == ACCOUNT or entry.key.startswith("roots.") or (expiry_of(entry) or 0) > now
+
+
+def with_certificate_of(entry: KeyValueEntry, source: KeyValueEntry) -> KeyValueEntry:
+    """Return a certificate record with the certificate of `source`. Both must be readable."""
+    kept = CertificateRecord.decode(source.key, source.value or b"")
+    merged = replace(
+        CertificateRecord.decode(entry.key, entry.value or b""),
+        chain=kept.chain,
+        key=kept.key,
+        id=kept.id,
+        not_before=kept.not_before,
+        not_after=kept.not_after,
+        authority=kept.authority,
+        window=kept.window,
+        by_operator=kept.by_operator,
+    )
+    return replace(entry, value=merged.encode())
 
 
 def encode(members: Mapping[str, Any]) -> bytes:

@@ -10,7 +10,7 @@ from smartgw.certificates.attempt import Orderer
 from smartgw.certificates.authorities import Authorities
 from smartgw.certificates.bucket import RecordBucket
 from smartgw.certificates.dns_proofs import DnsProofs
-from smartgw.certificates.kept import KeptRecords
+from smartgw.certificates.kept import FILE, KeptRecords
 from smartgw.certificates.orders import CertificateOrders
 from smartgw.certificates.own_look import OwnLook
 from smartgw.certificates.renewal_windows import RenewalWindows
@@ -20,6 +20,7 @@ from smartgw.config.load import Settings, split_host_port
 from smartgw.nameserver import Nameserver
 from smartgw.problems.problem import PartFault, ProblemId
 from smartgw.scratch import ScratchFolder
+from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.shared import MakeBus
 from smartgw.state.vault import Vault
@@ -29,7 +30,6 @@ from smartgw_dns.authority import Authority
 from smartgw_dns.update import UpdatedZone
 from smartgw_hosts.protocol import addresses
 
-FILE: Final = "certificates.db"
 _SELDOM: Final = 12
 """A record is so many times as large as one of the shared state, so all are read less often."""
 
@@ -59,7 +59,7 @@ class OrderedCertificates:
         self._bucket = RecordBucket(
             self._bus,
             f"_INBOX.smartgw.{own.cluster}.{own.gateway}",
-            f"{own.state.bucket}-certs",
+            BucketKind.CERTS.bucket(own.state.bucket),
             own.state.replicas,
             _SELDOM * own.state.reconcile,
             self._records,
@@ -118,6 +118,7 @@ class OrderedCertificates:
 
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
+        yield from self._bucket.faults()
         yield from self.orders.faults()
         if fault := self._unkept or self._bucket.unkept:
             yield PartFault(ProblemId.DISK_FULL, {"why": f"the certificates {fault}"})

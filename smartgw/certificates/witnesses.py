@@ -88,6 +88,9 @@ class Witnesses:
         entry = self._bucket.records.get(key)
         self._others.pop(key, None)
         self._silent.discard(key)
+        if key == self._key and entry is None:
+            # The bucket was restored. Without this record, no gateway would wait for this one.
+            self.confirm(self._bucket.known[1])
         if key != self._key and entry is not None and entry.value is not None:
             try:
                 self._others[key] = entry.time, Witness(**decode(entry.value))

@@ -25,7 +25,14 @@ from smartgw.domains.proofs import DomainProof, ProofFault, ProofVerdict, verdic
 from smartgw.domains.public_suffixes import is_public_suffix, registered
 from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.domain_records import MAX_SEEN, DomainClaim, DomainProber, Look, domain_key
+from smartgw.state.domain_records import (
+    MAX_SEEN,
+    DomainClaim,
+    DomainProber,
+    Look,
+    domain_key,
+    prober_key,
+)
 from smartgw.state.durable import (
     Conflict,
     DurableState,
@@ -197,6 +204,9 @@ class DomainWatcher:
             prober = desired.record(key)
             if isinstance(prober, DomainProber) and prober.cluster == self._cluster:
                 self._probers[prober.gateway] = prober.at
+            elif prober is None and key == prober_key(self._cluster, self._gateway):
+                self._present_until = 0.0  # a restored bucket lacks this gateway's record
+                self._wake.set()
         if len(difference.domains) > SLICE:
             self._untaken += difference.domains
             self._wake.set()

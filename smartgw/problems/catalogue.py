@@ -49,6 +49,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "Its clients get 503.",
         "smartgw events shows who suspended it. To serve it: smartgw apps resume {app}",
     ),
+    ProblemId.BUCKET_LOST: _Text(
+        CRITICAL,
+        "NATS has lost data: {why}.",
+        "{effect}",
+        "On a gateway's machine: smartgw restore --from-gateway, or smartgw restore FILE",
+    ),
     ProblemId.BUS_DOWN: _Text(
         CRITICAL,
         "The bus is down: no connection to {addresses} ({why}).",
@@ -325,7 +331,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         WARNING,
         "The shared state is kept by {there} NATS servers, not {wanted}.",
         "If one more server fails, changes are refused.",
-        "nats stream edit KV_{bucket} --replicas {wanted}",
+        "On a gateway's machine: smartgw buckets --replicas {wanted}",
     ),
     ProblemId.TUNNELS_MISSING: _Text(
         WARNING,

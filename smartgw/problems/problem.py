@@ -17,6 +17,7 @@ class ProblemId(StrEnum):
     APP_FAILING = "app_failing"
     APP_SLOW = "app_slow"
     APP_SUSPENDED = "app_suspended"
+    BUCKET_LOST = "bucket_lost"
     BUS_DOWN = "bus_down"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     CERTIFICATE_MISSING = "certificate_missing"

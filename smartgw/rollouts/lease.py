@@ -9,13 +9,14 @@ import time
 from typing import Final
 
 from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
 from smartgw.state.durable import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
 from smartgw_hosts.bus.client import BusAway
 from smartgw_hosts.bus.requests import BusRequests
 
 RENEW_SECONDS: Final = 3.0
-LOST_SECONDS: Final = 7
+LOST_SECONDS: Final = BucketKind.LEASES.max_age
 _ASK_SECONDS: Final = 1.0
 
 
@@ -24,7 +25,7 @@ class LeaderLease:
 
     def __init__(self, requests: BusRequests, bucket: str, replicas: int, holder: str) -> None:
         self._requests, self._replicas, self._holder = requests, replicas, holder.encode()
-        self._bucket = f"{bucket}-leases"
+        self._bucket = BucketKind.LEASES.bucket(bucket)
         self._there = False
         self._revision = 0
         self._asked_at = float("-inf")
@@ -51,7 +52,7 @@ class LeaderLease:
     async def _write(self) -> int:
         """Return the revision of the lease, or 0 if another gateway has it."""
         if not self._there:
-            question = jetstream.create_question(self._bucket, self._replicas, 1, LOST_SECONDS)
+            question = jetstream.create_question(self._bucket, self._replicas, BucketKind.LEASES)
             await self._ask(*question)
             self._there = True
         headers = jetstream.put_headers(of_key=self._revision if self.held else 0)

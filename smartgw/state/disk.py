@@ -312,16 +312,21 @@ class BundleFolder(KeptFolder):
         """Return what `decode` makes of the bundle and its changes, or None if it refuses them."""
 
         def read() -> T:
-            seen, bundle = self.seen(), self._read(self.name)
-            if not (self.path / self._changes_of(bundle)).exists():
-                # The process before a handover may just have replaced both.
-                bundle = self._read(self.name)
-            changes = b""
-            with contextlib.suppress(FileNotFoundError):
-                changes = self._read(self._changes_of(bundle))
-            return decode(bundle, changes, seen)
+            seen = self.seen()
+            return decode(*self.read_files(), seen)
 
         return self._load(read)
+
+    def read_files(self) -> tuple[bytes, bytes]:
+        """Return the bundle and its changes without modifying the folder. Raises OSError."""
+        bundle = self._read(self.name)
+        if not (self.path / self._changes_of(bundle)).exists():
+            # Another process may just have replaced both.
+            bundle = self._read(self.name)
+        changes = b""
+        with contextlib.suppress(FileNotFoundError):
+            changes = self._read(self._changes_of(bundle))
+        return bundle, changes
 
     def seen(self) -> HighestSeen:
         """Return what was marked last."""

@@ -5,6 +5,7 @@ replaced, and every `reconcile` seconds. The writes of a batch are passed on tog
 """
 
 import asyncio
+import json
 import logging
 import random
 import secrets
@@ -13,7 +14,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
+from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.state import jetstream
+from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw_hosts.bus.client import Bus, BusAway
@@ -47,6 +50,7 @@ TORN: Final = 60.0
 """Seconds after which the missing end of a batch will not come: somebody has purged it."""
 SOON: Final = 30.0
 """Within this the whole is read after the bus was away, by each gateway at a moment of its own."""
+_RESTORE: Final = "restore it with `smartgw restore`"
 
 _log = logging.getLogger(__name__)
 
@@ -57,6 +61,16 @@ class Lost(Exception):
 
 class Gap(Lost):
     """A message of the consumer did not arrive."""
+
+
+class BucketLost(Lost):
+    """The bucket lacks its data until an operator restores it."""
+
+
+def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
+    """Return the problem of a bucket that has to be restored."""
+    subject = Subject(SubjectKind.BUS, bucket)
+    return PartFault(ProblemId.BUCKET_LOST, {"why": why, "effect": effect}, subject)
 
 
 class BucketConsumer:
@@ -148,10 +162,12 @@ class BucketFollower:
 
     Attributes:
         fault: why the bucket is not followed, empty while it is.
+        needs_restore: the fault is that the bucket is missing, empty or partly restored.
         lost_at: monotonic time since which it is not followed, or None.
         bucket: the last information from JetStream.
         clock_offset: Unix time at the bus minus monotonic time here, or None.
         on_absent: called if the bus has no JetStream and never had.
+        raw: read the bucket even while it is being restored.
     """
 
     def __init__(
@@ -164,11 +180,15 @@ class BucketFollower:
         taker: BucketSink,
         *,
         reconcile: float,
-        history: int = jetstream.HISTORY,
+        kind: BucketKind = BucketKind.STATE,
+        raw: bool = False,
         on_absent: Callable[[], None] | None = None,
     ) -> None:
         self._on_absent = on_absent
-        self._history = history
+        self._kind = kind
+        self._raw = raw
+        self._saw_restore = False
+        self.needs_restore = False
         self._bus, self._requests, self._taker = bus, requests, taker
         self._name, self._replicas, self._reconcile = bucket, replicas, reconcile
         self._inbox = f"{inbox}.{secrets.token_hex(8)}"
@@ -236,7 +256,8 @@ class BucketFollower:
         if self.bucket is not None and not self.bucket.atomic:
             members = await self._ask(jetstream.bucket_question(self._name))
             if not jetstream.bucket_of(members).atomic:
-                members = await self._ask(*jetstream.atomic_question(self._name, members))
+                request = jetstream.update_question(self._name, members, allow_atomic=True)
+                members = await self._ask(*request)
             self.bucket = replace(self.bucket, atomic=jetstream.bucket_of(members).atomic)
         return self.bucket is not None and self.bucket.atomic
 
@@ -264,6 +285,8 @@ class BucketFollower:
             self.bucket = bucket = await self._find()
             identity, revision = self._taker.known
             resume = identity == bucket.identity and revision <= bucket.revision
+            # A restore takes effect as a whole, not write by write.
+            resume = resume and not self._saw_restore
             if resume:
                 self._tail = await self._open(revision)
                 await self._until(self.reach(bucket.revision))
@@ -276,6 +299,7 @@ class BucketFollower:
             self.counters["sessions"] += 1
             _log.info("state: the bucket %s is followed, from revision %d", self._name, self.seen)
             self.fault = ""
+            self.needs_restore = self._saw_restore = False
             self._taker.caught_up()
             due = time.monotonic() + (self._soon() if resume else self._later())
             while True:
@@ -302,25 +326,33 @@ class BucketFollower:
 
     async def _find(self) -> Bucket:
         """Return the bucket. Create it only if no earlier one is known."""
-        kept = "records that were last in it stay in force; restore it from a backup"
         try:
             bucket = await self._info()
         except JetStreamError as refused:
             if refused.code != jetstream.NOT_FOUND:
                 raise
-            if holds := self._taker.holds:
-                raise Lost(f"the bucket {self._name} is gone: the {holds} {kept}") from None
+            if self._taker.holds:
+                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}") from None
             bucket = await self._create()
-        if bucket.revision == 0 and (holds := self._taker.holds):
-            raise Lost(
-                f"the bucket {self._name} is new and empty: the {holds} {kept}, or begin anew by "
-                "putting any key into it"
-            )
+        replaced = bucket.identity != self._taker.known[0]
+        if self._taker.holds and (bucket.revision == 0 or (replaced and await self._is_empty())):
+            raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE}")
         return bucket
+
+    async def _is_empty(self) -> bool:
+        """Return whether the bucket has nothing but the records that announce gateways.
+
+        A gateway that starts without a copy recreates a lost bucket and announces itself there.
+        That must not make the other gateways drop their copies.
+        """
+        presence = jetstream.subject(self._name, f"{self._kind.presence}.>")
+        request = json.dumps({"subjects_filter": presence}).encode()
+        state = (await self._ask(jetstream.bucket_question(self._name), request)).get("state", {})
+        return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
 
     async def _create(self) -> Bucket:
         try:
-            question = jetstream.create_question(self._name, self._replicas, self._history)
+            question = jetstream.create_question(self._name, self._replicas, self._kind)
             members = await self._ask(*question)
         except JetStreamError as refused:
             if refused.code != jetstream.IN_USE:
@@ -427,6 +459,7 @@ class BucketFollower:
         if not self.fault:
             self.lost_at = time.monotonic()
         self.fault = fault
+        self.needs_restore = isinstance(error, BucketLost)
         if absent and self._on_absent is not None and self.bucket is None:
             self._on_absent()
         else:
@@ -463,12 +496,19 @@ class BucketFollower:
             reader = self._reader(where.consumer)
             if reader is None:
                 return  # of a consumer that was given up
-            reader.arrived(where)
-            if not reader.pause:
-                self._bus.queue.hurry = self._first or reader.pending > BACKLOG
             entry = jetstream.entry(
                 self._name, delivery.subject, delivery.payload, delivery.headers, where
             )
+            if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
+                # The message is not counted, so the consumer also rejects all that follow it.
+                self._saw_restore = True
+                raise BucketLost(
+                    f"the bucket {self._name} is being restored; if `smartgw restore` was "
+                    "interrupted, run it again"
+                )
+            reader.arrived(where)
+            if not reader.pause:
+                self._bus.queue.hurry = self._first or reader.pending > BACKLOG
             place, last = jetstream.batch_place(delivery.headers)
             if reader.held and reader.held[-1].revision <= where.revision - place:
                 self._release(reader)  # the end of that batch was overwritten

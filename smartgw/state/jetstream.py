@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
+from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.durable import Authorship, PastWrite
 
-HISTORY: Final = 32
+HISTORY: Final = BucketKind.STATE.history
 """Versions of a record that the bucket keeps, so that changes can be rolled back."""
 ROLLUP: Final = {"Nats-Rollup": "sub"}
 """With this field, a write removes the earlier versions of its record."""
@@ -44,6 +45,10 @@ _BATCH_PLACE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
 _COMMIT = b"\r\nNats-Batch-Commit:"
 _REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
 _AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
+_WRITTEN = re.compile(rb"\r\nSmartgw-Written: *([0-9]{1,10}\.[0-9]{1,20})\r\n")
+_SEQUENCE = re.compile(rb"\r\nNats-Sequence: *([0-9]{1,18})\r\n")
+_STAMP = re.compile(rb"\r\nNats-Time-Stamp: *([^\r]+)\r\n")
+_NO_VALUE: Final = 404
 _SECOND = 1_000_000_000
 
 
@@ -133,13 +138,13 @@ def bucket_question(bucket: str) -> str:
 
 
 def create_question(
-    bucket: str, replicas: int, history: int = HISTORY, age: int = 0
+    bucket: str, replicas: int, kind: BucketKind = BucketKind.STATE, after_revision: int = 0
 ) -> tuple[str, bytes]:
     """Return the request that creates a bucket if it does not exist.
 
-    `history` is the number of stored versions of each record. After `age` seconds a record is
-    forgotten, unless that is 0.
+    The first write gets the revision `after_revision` + 1.
     """
+    age = kind.max_age
     config = {
         "name": stream(bucket),
         "description": "What the platform has decided, as gateways share it",
@@ -151,7 +156,7 @@ def create_question(
         "max_msgs": -1,
         "max_bytes": -1,
         "max_age": age * _SECOND,
-        "max_msgs_per_subject": history,
+        "max_msgs_per_subject": kind.history,
         "max_msg_size": LARGEST,
         "num_replicas": replicas,
         "duplicate_window": min(120, age or 120) * _SECOND,
@@ -161,18 +166,42 @@ def create_question(
         "allow_msg_ttl": True,
         "allow_atomic": True,
     }
+    if after_revision:
+        config["first_seq"] = after_revision + 1
     return f"$JS.API.STREAM.CREATE.{stream(bucket)}", _json(config)
 
 
-def atomic_question(bucket: str, members: Mapping[str, Any]) -> tuple[str, bytes]:
-    """Return the request that allows batches in a bucket. `members` are its properties."""
-    config = {**members["config"], "allow_atomic": True}
+def update_question(bucket: str, info: Mapping[str, Any], **changes: object) -> tuple[str, bytes]:
+    """Return the request that changes a bucket's configuration. `info` has its properties."""
+    config = {**info["config"], **changes}
     return f"$JS.API.STREAM.UPDATE.{stream(bucket)}", _json(config)
 
 
 def direct_question(bucket: str, key: str) -> str:
     """Return the subject that requests the last value of a key. A missing key has no payload."""
     return f"$JS.API.DIRECT.GET.{stream(bucket)}.{subject(bucket, key)}"
+
+
+def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | None:
+    """Parse the response to `direct_question`. Return None if the key has no value.
+
+    Raises:
+        JetStreamError: The response is an error.
+    """
+    code, text = status(headers) or (0, "")
+    if code == _NO_VALUE or _GONE.search(headers):
+        return None
+    stamp = _STAMP.search(headers)
+    if code or stamp is None:
+        raise JetStreamError(0, text or "not a message of a bucket")
+    time = _write_time(headers, datetime.fromisoformat(stamp[1].decode()).timestamp())
+    return KeyValueEntry(key, payload, number(_SEQUENCE, headers), time)
+
+
+def _write_time(headers: bytes, stored_at: float) -> float:
+    """Return when a record was written. A restored record keeps its original time."""
+    found = _WRITTEN.search(headers)
+    return stored_at if found is None else float(found[1])
 
 
 def bucket_of(members: Mapping[str, Any]) -> Bucket:
@@ -290,7 +319,9 @@ def entry(
     if not name.startswith(prefix) or len(name) == len(prefix):
         return None
     value = None if headers and _GONE.search(headers) else payload
-    return KeyValueEntry(name[len(prefix) :], value, where.revision, where.time)
+    return KeyValueEntry(
+        name[len(prefix) :], value, where.revision, _write_time(headers, where.time)
+    )
 
 
 def batch_place(headers: bytes) -> tuple[int, bool]:
@@ -363,6 +394,11 @@ def history_fields(replaces: int, by: Authorship | None) -> dict[str, str]:
         # In base64, no text of a caller can look like a field to the server.
         fields["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
     return fields
+
+
+def written_at(time: float) -> dict[str, str]:
+    """Return the header with which a restored record keeps the Unix time of its original write."""
+    return {"Smartgw-Written": f"{time:.9f}"}
 
 
 def batch_fields(batch: str, place: int, size: int) -> dict[str, str]:

@@ -38,7 +38,7 @@ from smartgw.state.durable import (
     StateUnavailable,
     authorship,
 )
-from smartgw.state.follow import BucketFollower, Lost
+from smartgw.state.follow import BucketFollower, Lost, bucket_lost
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.managers import Inventories, created_keys, is_live
 from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
@@ -203,10 +203,13 @@ class Store:
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
         desired, age, bucket = self.desired, self.age, self._follower.bucket
-        if why := self.fault or self._write_fault:
+        if self._follower.needs_restore:
+            effect = "Apps are served from the gateways' own copies, and changes are rejected."
+            yield bucket_lost(self._name, self.fault, effect)
+        elif why := self.fault or self._write_fault:
             old = f" of {age:.0f} s ago" if age else ""
             effect = f"Apps are served by the state{old}. It cannot be changed."
-            step = f"nats stream info KV_{self._name} shows its servers and its leader."
+            step = "Check that most NATS servers are up. On a gateway's machine: smartgw buckets"
             facts: dict[str, object] = {"why": why, "effect": effect, "next": step}
             yield PartFault(ProblemId.STATE_DOWN, facts)
         if desired.skipped:
@@ -280,8 +283,10 @@ class Store:
             raise
         except (StateUnavailable, TimeoutError, Lost, BusAway, JetStreamError) as error:
             self._counters["unavailable"] += 1
-            self._write_fault = str(error) or f"not within {LONGEST:g} s"
-            raise StateUnavailable(self._write_fault, sent=way.sent) from None
+            reason = str(error) or f"not within {LONGEST:g} s"
+            # The follower reports a lost bucket, and stops doing so once it is restored.
+            self._write_fault = "" if self._follower.needs_restore else reason
+            raise StateUnavailable(reason, sent=way.sent) from None
         self._write_fault = ""
         return stored
 

@@ -5,6 +5,7 @@ Write access to the shared state is not enough to read a secret or to move it to
 
 from collections.abc import Iterable
 from hashlib import blake2b
+from pathlib import Path
 from typing import Final
 
 from nacl.exceptions import CryptoError
@@ -81,7 +82,12 @@ def make_vault(settings: Settings) -> Vault | None:
 
     Raises keyfile.KeyFileError.
     """
+    paths = key_files(settings)
+    return Vault(map(keyfile.load, paths)) if paths else None
+
+
+def key_files(settings: Settings) -> list[Path]:
+    """Return the files of a gateway's encryption keys, the primary key first."""
     vault = settings.vault
     named = (vault.key_file or settings.identity.seed_file, vault.second_key_file)
-    paths = [path for path in named if path is not None]
-    return Vault(map(keyfile.load, paths)) if paths else None
+    return [path for path in named if path is not None]

@@ -39,6 +39,8 @@ TOLD: Final = 5.0
 """Seconds between two lines in the log about a load that takes long."""
 MANY: Final = 20_000
 """Records after which the collector is told to leave what there is alone."""
+_MAX_CLOCK_SKEW: Final = 60.0
+"""Seconds by which the clocks of two NATS servers may differ."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,7 +75,17 @@ class Version:
     def is_undone_by(self, head: Stored | Skipped | None) -> bool:
         """Return whether a stored head is an earlier one, as after the restore of a backup."""
         own = self.head
-        return head is not None and head.revision < own.revision and head.time < own.time
+        if head is None or head.time >= own.time:
+            return False
+        if head.revision < own.revision or own.time - head.time > _MAX_CLOCK_SKEW:
+            return True
+        # `smartgw restore` gives a record a new revision but keeps its time. A slightly earlier
+        # time alone may also come from the clock of a new NATS leader.
+        record = head.record if isinstance(head, Stored) else None
+        return (
+            isinstance(record, ZoneHead)
+            and 0 < (self.record.serial - record.serial) % 2**32 < 2**31
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,16 +5,20 @@ number. So nothing is ever merged there, and a restart loses nothing.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from smartgw.problems.counts import CallKey
+from smartgw.problems.problem import PartFault
 from smartgw.state import jetstream
-from smartgw.state.jetstream import JetStreamError
+from smartgw.state.buckets import LOST_KEY, BucketKind
+from smartgw.state.follow import bucket_lost
+from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.usage.book import Pair, UsageBook, UsageSums, read_document
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import BusRequests
@@ -23,7 +27,7 @@ from smartgw_hosts.tasks import end
 if TYPE_CHECKING:
     from smartgw.config.load import Settings
 
-KEPT_DAYS: Final = 400
+KEPT_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_SECONDS: Final = 10.0
 """What a killed gateway loses."""
 _AT_ONCE: Final = 32
@@ -42,12 +46,15 @@ class UsageLedger:
 
     def __init__(self, settings: "Settings", bus: Bus | None) -> None:
         self._book = UsageBook()
-        self._bucket = f"{settings.state.bucket}-usage"
+        self._bus = bus
+        self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
         self._replicas = settings.state.replicas
         self._own = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
         self._requests = None if bus is None else BusRequests(bus, inbox)
         self._there = False
+        self._seen: Bucket | None = None
+        self._lost = False
         self._asking = asyncio.Semaphore(_AT_ONCE)
         self._task: asyncio.Task[None] | None = None
 
@@ -66,6 +73,12 @@ class UsageLedger:
     ) -> None:
         """Add the counts since the last call. `tenants` maps app ids to their tenants."""
         self._book.add(today().isoformat(), calls, tenants)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the bucket was lost and has not been restored."""
+        if self._lost:
+            why = f"the bucket {self._bucket} was lost and has been recreated"
+            yield bucket_lost(self._bucket, why, "Usage reports lack the usage before the loss.")
 
     async def read(self, first: date, last: date) -> Mapping[str, Mapping[Pair, UsageSums]]:
         """Return the usage at all gateways by day, app and caller. Raises UsageUnavailable."""
@@ -94,10 +107,43 @@ class UsageLedger:
     # ---- the bucket ----
 
     async def _run(self) -> None:
+        if self._bus is not None:
+            await self._bus.wait_connected()
+            with contextlib.suppress(BusAway, JetStreamError):
+                await self._check_for_loss()
         while True:
             await asyncio.sleep(WRITE_SECONDS)
+            with contextlib.suppress(BusAway, JetStreamError):
+                await self._check_for_loss()
             await self._write()
             self._book.forget(today().isoformat())
+
+    async def _check_for_loss(self) -> None:
+        """Recreate a lost bucket so that no more usage is lost, and mark it as incomplete.
+
+        The mark is in the bucket, so all gateways report the loss, even after a restart, until
+        `smartgw restore` removes the mark.
+        """
+        if self._requests is None:
+            return
+        seen = self._seen
+        info = await self._ask(jetstream.bucket_question(self._bucket), b"")
+        if not info:
+            if seen is None:
+                return
+            self._replicas = max(self._replicas, seen.replicas)
+            await self._create()
+            info = await self._ask(jetstream.bucket_question(self._bucket), b"")
+        bucket = jetstream.bucket_of(info)
+        if seen is not None and bucket.identity != seen.identity:
+            if bucket.revision < seen.revision:
+                # This has no effect after a restore, which leaves a deletion under the key.
+                subject = jetstream.subject(self._bucket, LOST_KEY)
+                await self._requests.ask(subject, b"{}", headers=jetstream.put_headers(of_key=0))
+            if self._book.rows(day := today().isoformat()):
+                self._book.changed.add(day)
+        self._seen = bucket
+        self._lost = bool(await self._get(LOST_KEY))
 
     async def _write(self) -> None:
         """Write the days that have changed. What fails is written the next time."""
@@ -112,6 +158,8 @@ class UsageLedger:
                 for number, document in enumerate(self._book.documents(day)):
                     subject = jetstream.subject(self._bucket, f"{day}.{self._own}.{number}")
                     jetstream.answer((await self._requests.ask(subject, document)).payload)
+                if self._seen is None or not self._seen.revision:
+                    await self._check_for_loss()  # from now on there is something to lose
                 written = True
             except (BusAway, JetStreamError) as error:
                 self._there = False
@@ -122,8 +170,7 @@ class UsageLedger:
                     self._book.changed.add(day)
 
     async def _create(self) -> None:
-        age = KEPT_DAYS * 86_400
-        await self._ask(*jetstream.create_question(self._bucket, self._replicas, 1, age))
+        await self._ask(*jetstream.create_question(self._bucket, self._replicas, BucketKind.USAGE))
         self._there = True
 
     async def _keys(self, day: str) -> list[str]:

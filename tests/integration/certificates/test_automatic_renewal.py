@@ -4,6 +4,7 @@ No test calls a scheduler. Each one shortens the intervals it depends on and wai
 """
 
 import asyncio
+import base64
 import contextlib
 import threading
 import time
@@ -22,12 +23,14 @@ import pytest
 
 from smartgw.certificates import authorities, orders, renewal_windows, rotation, witnesses
 from smartgw.certificates.held_order import HeldOrder
-from smartgw.certificates.records import CertificateRecord, certificate_key
+from smartgw.certificates.records import CertificateRecord, certificate_key, root_key
 from smartgw.certificates.wiring import OrderedCertificates
 from smartgw.config.load import Settings
 from smartgw.gateway_bus import make_bus
 from smartgw.nameserver import Nameserver
 from smartgw.problems.problem import ProblemId, Severity
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import StateDifference
 from smartgw.state.durable import Conflict
 from smartgw.state.records import register
@@ -44,7 +47,8 @@ from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, missing
-from tests.support.gateway import identity_of, seed_file
+from tests.support.gateway import identity_of, seed_file, wait_until
+from tests.support.jetstream_api import ask
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import until
 
@@ -449,6 +453,50 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Flee
         assert await gateway.orders.renew(NAME)
         await gateway.certificate()
         await gateway.certificate(other)
+
+
+async def test_the_second_ca_is_used_while_the_first_is_down(fleet: Fleet, pebble: Pebble) -> None:
+    """9.6: without a pause, and without counting as a failure of the name."""
+    down = Pebble()
+    try:
+        gateway = await fleet.start(down, pebble)
+        record = await gateway.certificate()
+    finally:
+        down.stop()
+    assert (record.authority, record.lately) == (pebble.directory, ())
+    assert gateway.pauses() == 0
+
+
+@pytest.mark.parametrize("loss", ["DELETE", "PURGE"])
+async def test_certificates_survive_an_emptied_bucket(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, loss: str
+) -> None:
+    """11.9: the gateway keeps its certificate and its CA, and writes both back."""
+    monkeypatch.setattr("smartgw.certificates.bucket.TIDY_SECONDS", 0.05)
+    monkeypatch.setattr("smartgw.state.follow.SOON", 0.1)
+    gateway = await fleet.start(hostnames=[])
+    before = await gateway.certificate(BASE_DOMAIN)
+    roots = gateway.orders.authorities.roots(None)
+    key, name = certificate_key(BASE_DOMAIN), "smartgw-certs"
+    nats = fleet._nats
+    await asyncio.to_thread(ask, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
+    if loss == "DELETE":
+        await until(lambda: ProblemId.BUCKET_LOST in [one.id for one in gateway.service.faults()])
+        await asyncio.to_thread(ask, nats, *jetstream.create_question(name, 1, BucketKind.CERTS))
+        # A gateway without a copy begins an order in the new bucket.
+        order = CertificateRecord(before.names).encode()
+        await asyncio.to_thread(ask, nats, jetstream.subject(name, key), order)
+    else:
+        gateway.bucket._follower.disconnected()  # it reads the whole bucket after an outage
+
+    def stored(key: str) -> bytes:
+        message = ask(nats, *jetstream.past_question(name, 1, key)).get("message", {})
+        return base64.b64decode(message.get("data", ""))
+
+    await asyncio.to_thread(wait_until, lambda: before.key.encode() in stored(key))
+    await asyncio.to_thread(wait_until, lambda: stored(root_key(BASE_DOMAIN)))
+    assert gateway.record(BASE_DOMAIN).id == before.id
+    assert gateway.orders.authorities.roots(None) == roots
 
 
 async def test_account_registration_is_retried(

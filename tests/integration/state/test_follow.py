@@ -125,7 +125,7 @@ async def test_a_lost_bucket_takes_nothing_with_it(gateways: Gateways) -> None:
     await gateways.ask(f"$JS.API.STREAM.DELETE.{STREAM}")
     for gateway in (one, other):
         await until(lambda gateway=gateway: "is gone" in gateway.store.fault)  # type: ignore[misc]
-        with pytest.raises(StateUnavailable, match="restore it"):
+        with pytest.raises(StateUnavailable, match="smartgw restore"):
             await gateway.store.write(register(app_id="x"))
     question = jetstream.create_question(BUCKET, 1)
     await gateways.ask(question[0], json.loads(question[1]))

@@ -1,0 +1,56 @@
+"""The list of all JetStream buckets that gateways use (contract 11.9).
+
+A bucket can only be created from an entry of `BucketKind`, and `smartgw backup` goes through the
+same entries, so a new bucket cannot be left out of backups by accident.
+"""
+
+from enum import Enum
+from typing import Final
+
+RESTORE_KEY: Final = "restore"
+"""Has a value while `smartgw restore` writes the bucket. Gateways ignore the bucket until then."""
+LOST_KEY: Final = "lost"
+"""Has a value in a usage bucket that gateways recreated after its predecessor was lost."""
+
+
+class BucketKind(Enum):
+    """A bucket and its retention.
+
+    Attributes:
+        suffix: Appended to `state.bucket` to form the bucket's name.
+        history: Versions of each record that the bucket keeps.
+        max_age: Seconds after which a record expires, or 0 for never.
+        presence: First token of the keys with which running gateways announce themselves, or "".
+            Gateways rewrite these records, so they do not count as data.
+        durable: Whether the bucket holds data that must survive. Only these are backed up.
+    """
+
+    STATE = ("", 32, 0, "probers", True)
+    CERTS = ("-certs", 1, 0, "gateways", True)
+    USAGE = ("-usage", 1, 400 * 86_400, "", True)
+    LEASES = ("-leases", 1, 7, "", False)
+
+    def __init__(
+        self, suffix: str, history: int, max_age: int, presence: str, durable: bool
+    ) -> None:
+        self.suffix = suffix
+        self.history = history
+        self.max_age = max_age
+        self.presence = presence
+        self.durable = durable
+
+    @property
+    def label(self) -> str:
+        """The name in backup files and on the command line."""
+        return self.name.lower()
+
+    def bucket(self, base: str) -> str:
+        """Return the bucket's name, given the setting `state.bucket`."""
+        return f"{base}{self.suffix}"
+
+    def is_data(self, key: str) -> bool:
+        """Return whether a key belongs in a backup."""
+        return key not in (RESTORE_KEY, LOST_KEY) and key.partition(".")[0] != self.presence
+
+
+DURABLE: Final = tuple(kind for kind in BucketKind if kind.durable)

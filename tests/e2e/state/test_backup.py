@@ -1,0 +1,266 @@
+"""`smartgw backup` and `smartgw restore` with running gateways (contract 11.9).
+
+NATS runs with the permissions of infra/nats/nats.conf, and the commands use the gateway's user.
+"""
+
+import json
+import re
+import shutil
+import ssl
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.backup.sources import from_gateway
+from smartgw.cli import main
+from smartgw.cli.backup import load_settings
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.records import app_key
+from tests.support.api_keys import make_key, register
+from tests.support.budget_gateway import CHAT, model
+from tests.support.certs.pebble import Pebble
+from tests.support.dns.resolvers import Resolver, address
+from tests.support.gateway import Cluster, Gateway, Publisher, seed_file, wait_until
+from tests.support.jetstream_api import ask
+from tests.support.nats_keys import make_key as make_nkey
+from tests.support.paths import REPO
+from tests.support.servers import Nats, free_port
+from tests.support.tls import TlsDownstream
+from tests.support.upstreams import each
+
+NAME = "api.example.com"
+SHOP = "shop.example.com"
+ZONE = "/api/v3/dns/zones/example.org."
+RECORD = f"{ZONE}/rrsets/www.example.org./A"
+DOMAIN = "/api/v3/apps/shop/domains/shop.example.net"
+
+
+class Installation:
+    """One NATS server, a CA, and a gateway with data in every bucket."""
+
+    def __init__(self, folder: Path, pebble: Pebble, resolver: Resolver) -> None:
+        self.folder = folder
+        self.pebble = pebble
+        self.nats = Nats(self._nats_config(), jetstream=True).start()
+        self.cluster = Cluster("eu-1", self.nats, enrolled=2)
+        self.https = free_port()
+        self.settings = {
+            "gateway": "gw-1",
+            "base_domains": ["smart-app.localhost"],
+            "hostnames": [NAME],
+            "listen": {"https": [f"127.0.0.1:{self.https}"]},
+            "bus": {"nkey_seed_file": str(folder / "nats.seed")},
+            "certs": {"authorities": [pebble.directory], "authority_ca": str(pebble.ca_file)},
+            "domains": {"resolvers": ["{}:{}".format(*resolver.address)]},
+            "vault": {"key_file": str(seed_file(folder / "vault.seed", "vault"))},
+            "state": {"dir": str(folder / "state")},
+        }
+        self.gateway = self.cluster.gateway(self.settings)
+
+    def _nats_config(self) -> str:
+        """Return the example's users, plus an anonymous one for the test's hosts."""
+        example = (REPO / "infra/nats/nats.conf").read_text()
+        users = example[example.index("\nauthorization {") :]
+        users = re.sub(r"\bU[A-Z2-7]{55}\b", make_nkey(self.folder / "nats.seed"), users, count=1)
+        users = users.replace("users: [", "users: [\n{ user: hosts, password: hosts }", 1)
+        return f"max_payload: 65536\nno_auth_user: hosts\n{users}"
+
+    def call(self, path: str, method: str = "GET", body: object = None) -> Any:
+        status, response = self.gateway.internal(path, method, body)
+        assert status < 300, response
+        return json.loads(response or b"null")
+
+    def run(self, *arguments: object) -> int:
+        return main([*map(str, arguments), "--config", str(self.gateway.config)])
+
+    def wipe_nats(self) -> None:
+        self.nats.kill()
+        shutil.rmtree(self.nats.folder / "jetstream")
+        self.nats.start()
+        self.cluster.bus.close()
+        self.cluster.bus = Publisher(self.nats.port)
+
+    def lost_buckets(self) -> set[str]:
+        problems = self.call("/api/v3/problems")["problems"]
+        lost = [one for one in problems if one["id"] == "bucket_lost" and not one["resolved_at"]]
+        assert all(one["severity"] == "critical" for one in lost)
+        assert all("smartgw restore" in one["next"] for one in lost)
+        return {name for one in lost for name in re.findall(r"bucket (\S+)", one["message"])}
+
+    def certificate(self) -> bytes | None:
+        context = ssl.create_default_context(cadata=self.pebble.root().decode())
+        try:
+            with TlsDownstream(("127.0.0.1", self.https), NAME, context=context) as client:
+                return client.socket.getpeercert(binary_form=True)
+        except ssl.SSLError:
+            return None
+
+    def accounts(self) -> object:
+        return self.call("/api/v3/certificates")["accounts"]
+
+    def renew(self) -> None:
+        before = self.certificate()
+        renew = f"/api/v3/certificates/{NAME}/renew"
+        wait_until(lambda: self.gateway.internal(renew, "POST")[0] < 300, what=self.gateway.log)
+        wait_until(lambda: self.certificate() not in (before, None), what=self.gateway.log)
+
+    def record_usage(self) -> None:
+        """Make a model call, and wait until the gateway has written its usage to the bucket."""
+
+        def revision() -> int:
+            info = ask(self.nats, jetstream.bucket_question("smartgw-usage"))
+            return int(info.get("state", {}).get("last_seq", 0))
+
+        before = revision()
+        call = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}]}).encode()
+        wait_until(lambda: self.gateway.ask(SHOP, CHAT, "POST", body=call).status == 200)
+        wait_until(lambda: revision() > before, what=self.gateway.log)
+
+    def wait_writable(self) -> None:
+        wait_until(lambda: json.loads(self.gateway.internal("/readyz")[1])["state"]["age"] == 0)
+
+    def data(self) -> dict[str, object]:
+        """Return what the API shows of each kind of data."""
+
+        def field(path: str, name: str) -> object:
+            return json.loads(self.gateway.internal(path)[1]).get(name)
+
+        return {
+            "apps": [
+                (app["app_id"], app["hostnames"]) for app in self.call("/api/v3/apps")["apps"]
+            ],
+            "keys": [key["id"] for key in self.call("/api/v3/keys")["keys"]],
+            "domain": field(DOMAIN, "expected"),
+            "zone": field(RECORD, "rdata"),
+            "usage": field("/api/v3/usage", "usage"),
+        }
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
+    resolver = Resolver(address)
+    with Pebble(PEBBLE_VA_ALWAYS_VALID="1") as pebble:
+        site = Installation(tmp_path_factory.mktemp("backup"), pebble, resolver)
+        try:
+            register(site.gateway, "shop", hostnames=[SHOP], protocol="llm", plain_http=True)
+            make_key(site.gateway, "shop")
+            site.call(DOMAIN, "PUT", {})
+            site.call(ZONE, "PUT", {"nameservers": ["ns.example.com."]})
+            site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.1"]})
+            site.call(f"{ZONE}/dnssec", "PUT")
+            site.cluster.host(each(model), "shop")
+            wait_until(site.certificate, what=site.gateway.log)
+            wait_until(site.accounts)
+            site.record_usage()
+            yield site
+        finally:
+            site.cluster.stop()
+            site.nats.stop()
+            resolver.close()
+
+
+def test_everything_is_back_after_losing_all_disks(
+    site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The gateway loses its own copies too, and registers a new ACME account before the restore."""
+    data, accounts = site.data(), site.accounts()
+    assert all(data.values())
+    file = tmp_path / "monday.backup"
+    assert site.run("backup", file) == 0
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert list(tmp_path.iterdir()) == [file]
+    assert str(site.folder / "vault.seed") in capsys.readouterr().out
+
+    site.gateway.kill()
+    shutil.rmtree(site.folder / "state")
+    site.wipe_nats()
+    site.gateway.start()
+    wait_until(lambda: site.certificate() and site.accounts() and site.accounts() != accounts)
+    assert not any(site.data().values())
+    assert site.run("restore", file) == 1
+    assert "live data in smartgw-certs." in " ".join(capsys.readouterr().err.split())
+    assert site.run("restore", "--force", file) == 0
+
+    wait_until(lambda: site.data() == data, what=site.data)
+    site.renew()
+    wait_until(lambda: site.accounts() == accounts, what=site.accounts)
+
+
+def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
+    site: Installation, tmp_path: Path
+) -> None:
+    file = tmp_path / "monday.backup"
+    assert site.run("backup", file) == 0
+    saved = file.read_bytes()
+    register(site.gateway, "newer")
+    accounts, certificate = site.accounts(), site.certificate()
+    settings = load_settings(site.gateway.config)
+    wait_until(lambda: app_key("newer") in from_gateway(BucketKind.STATE, settings).records)
+    # The gateway must have seen the usage bucket to notice that it is gone.
+    site.record_usage()
+    data = site.data()
+
+    site.wipe_nats()
+    expected = {"smartgw", "smartgw-certs", "smartgw-usage"}
+    wait_until(lambda: site.lost_buckets() == expected, what=site.lost_buckets)
+    assert site.certificate() == certificate
+    assert site.run("backup", file) == 1
+    assert file.read_bytes() == saved
+
+    assert site.run("restore", "--from-gateway") == 0
+    assert site.run("restore", "--only", "usage", file) == 0
+    wait_until(lambda: not site.lost_buckets(), what=site.lost_buckets)
+    site.wait_writable()
+    assert site.data() == data
+    assert site.certificate() == certificate
+    site.renew()
+    assert site.accounts() == accounts
+
+
+def test_going_back_needs_force_and_keeps_zone_serials_rising(
+    site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "monday.backup"
+    data = site.data()
+    assert site.run("backup", "--json", file) == 0
+    assert main(["backup", "--verify", str(file)]) == 0
+    register(site.gateway, "mistake")
+    site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.66"]})
+    changed, serial = site.data(), site.call(ZONE)["serial"]
+
+    assert site.run("restore", file) == 1
+    capsys.readouterr()
+    assert site.run("restore", "--force", "--dry-run", "--json", file) == 0
+    assert json.loads(capsys.readouterr().out)["changes"]["smartgw"]["delete"] >= 1
+    assert site.data() == changed
+    assert site.run("restore", "--force", file) == 0
+    wait_until(lambda: site.data() == data, what=site.data)
+    assert site.call(ZONE)["serial"] > serial
+    site.wait_writable()
+    assert site.gateway.internal("/api/v3/changes")[0] == 200
+
+
+def test_a_restore_without_the_encryption_key_is_refused(
+    site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "monday.backup"
+    assert site.run("backup", file) == 0
+    key_id = re.findall(r"^  (\w{16}) ", capsys.readouterr().out, re.MULTILINE)[0]
+    other_key = {"key_file": str(seed_file(tmp_path / "other.seed", "other"))}
+    other = Gateway(site.cluster, {**site.settings, "vault": other_key})
+    try:
+        assert main(["restore", "--force", str(file), "--config", str(other.config)]) == 1
+    finally:
+        other.stop()
+    assert key_id in capsys.readouterr().err
+
+
+def test_the_gateways_user_may_list_every_bucket(
+    site: Installation, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert site.run("buckets", "--replicas", "1") == 0
+    assert capsys.readouterr().out.count("\n") == 4

@@ -1,0 +1,189 @@
+"""Backup files, and restores under gateways that follow the bucket (contract 11.9)."""
+
+import ast
+import gzip
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.backup import archive
+from smartgw.backup.archive import Backup, BackupError, BucketSnapshot, read_backup, write_backup
+from smartgw.backup.client import BucketClient, connect
+from smartgw.backup.restore import needs_force, plan_restore, restore_bucket
+from smartgw.backup.sources import from_nats
+from smartgw.config.load import Settings
+from smartgw.problems.problem import ProblemId
+from smartgw.state import jetstream
+from smartgw.state.buckets import DURABLE, BucketKind
+from smartgw.state.desired import KeyValueEntry
+from smartgw.state.domain_records import DomainProber
+from smartgw.state.records import Record, app_key, encode, key_of, register
+from tests.support.paths import REPO
+from tests.support.state_stores import Gateways, NatsCluster, until
+
+STATE = BucketKind.STATE
+
+
+def snapshot(*records: Record) -> BucketSnapshot:
+    entries = [
+        KeyValueEntry(key_of(record), encode(record), revision, 1_700_000_000.25)
+        for revision, record in enumerate(records, 1)
+    ]
+    return BucketSnapshot({entry.key: entry for entry in entries}, len(entries), replicas=1)
+
+
+def apps(prefix: str, count: int) -> BucketSnapshot:
+    return snapshot(*(register(app_id=f"{prefix}-{number}") for number in range(count)))
+
+
+def settings_for(*servers: str) -> Settings:
+    return Settings.model_validate(
+        {
+            "cluster": "east",
+            "base_domains": ["apps.test"],
+            "host_networks": ["127.0.0.0/8"],
+            "bus": {"servers": servers},
+        }
+    )
+
+
+def test_only_the_list_of_buckets_can_create_a_stream() -> None:
+    """Code that created its own stream would escape backups."""
+    for path in (REPO / "smartgw").rglob("*.py"):
+        text = path.read_text()
+        assert "STREAM.CREATE" not in text or path.name == "jetstream.py", path
+        if "create_question(" in text and path.name != "jetstream.py":
+            calls = [
+                node
+                for node in ast.walk(ast.parse(text))
+                if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("create_question")
+            ]
+            assert all("kind" in ast.unparse(call.args[2]).lower() for call in calls), path
+    permitted = (REPO / "infra/nats/nats.conf").read_text().split("STREAM.CREATE.KV_")[1:]
+    names = {text.partition('"')[0] for text in permitted}
+    assert names == {kind.bucket("smartgw") for kind in BucketKind}
+    assert all(0 < kind.max_age < 60 for kind in BucketKind if kind not in DURABLE)
+
+
+def test_truncated_and_altered_files_are_rejected(tmp_path: Path) -> None:
+    file = tmp_path / "backup"
+    backup = Backup(1.5, {STATE: apps("app", 1)})
+    write_backup(file, backup)
+    assert read_backup(file) == backup
+    packed = file.read_bytes()
+    text = gzip.decompress(packed)
+    damaged = [packed[:length] for length in range(0, len(packed), 7)]
+    damaged += [gzip.compress(text[:length]) for length in range(0, len(text) - 1, 7)]
+    damaged += [
+        gzip.compress(text[:at] + bytes([text[at] ^ 1]) + text[at + 1 :])
+        for at in range(0, len(text), 7)
+    ]
+    for data in (*damaged, text, packed + packed):
+        file.write_bytes(data)
+        with pytest.raises(BackupError):
+            read_backup(file)
+
+
+def test_a_backup_that_fails_verification_leaves_the_previous_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "backup"
+    file.write_bytes(b"previous")
+    injected = KeyValueEntry("apps.61 reply 0\r\nPUB x", b"{}", 1, 0.0)
+    with pytest.raises(BackupError):
+        write_backup(file, Backup(1.0, {STATE: BucketSnapshot({injected.key: injected})}))
+    monkeypatch.setattr(archive, "read_backup", lambda _: Backup(2.0, {}))
+    with pytest.raises(BackupError, match="read back"):
+        write_backup(file, Backup(1.0, {}))
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"previous"]
+
+
+def test_an_empty_state_does_not_replace_a_good_backup(tmp_path: Path) -> None:
+    """A gateway without a copy cannot tell a recreated bucket from a new installation."""
+    good = Backup(1.0, {STATE: apps("app", 1)})
+    write_backup(tmp_path / "backup", good)
+    with pytest.raises(BackupError, match="is empty"):
+        write_backup(tmp_path / "backup", Backup(2.0, {STATE: apps("app", 0)}))
+    assert read_backup(tmp_path / "backup") == good
+
+
+def test_bringing_back_a_deleted_record_needs_force() -> None:
+    live = apps("app", 1)
+    assert needs_force(STATE, plan_restore(STATE, apps("app", 2).records, live.records), live)
+
+
+@pytest.fixture
+async def client(gateways: Gateways) -> AsyncIterator[BucketClient]:
+    async with connect(settings_for(gateways.nats.url)) as client:
+        yield client
+
+
+async def test_an_interrupted_restore_is_never_served(
+    gateways: Gateways, client: BucketClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running = await gateways.add()
+    await running.store.write(register(app_id="live"))
+    before = running.store.desired.digest
+    backup = apps("restored", 300)
+    put = client.put
+
+    async def failing_put(kind: BucketKind, key: str, *rest: Any) -> int:
+        if key == app_key("restored-200"):
+            raise BackupError("interrupted")
+        return await put(kind, key, *rest)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "put", failing_put)
+        with pytest.raises(BackupError, match="interrupted"):
+            await restore_bucket(client, STATE, backup, replicas=1)
+    starting = await gateways.add(wait=False)
+    await until(lambda: all("being restored" in one.store.fault for one in (running, starting)))
+    assert running.store.desired.digest == before
+    assert not starting.store.loaded
+    with pytest.raises(BackupError, match="incomplete"):
+        await from_nats(client, settings_for("nats://127.0.0.1:1"))
+
+    await restore_bucket(client, STATE, backup, replicas=1)
+    await until(lambda: running.store.live and starting.store.live)
+    await gateways.agree()
+    stored = dict(running.store.desired.records.items())
+    assert stored.keys() == backup.records.keys()
+    assert {one.time for one in stored.values()} == {1_700_000_000.25}
+    await running.store.write(register(app_id="later"))
+
+
+async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways: Gateways) -> None:
+    running = await gateways.add()
+    await running.store.write(register(app_id="live"))
+    await gateways.ask(f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
+    await until(lambda: "is gone" in running.store.fault)
+    fresh = await gateways.add()
+    await fresh.store.write(DomainProber("east", "fresh", 1.0))
+    # Force a check that begins after the write.
+    running.store._follower.fault = "not checked yet"
+    await until(lambda: "new and empty" in running.store.fault)
+    assert [fault.id for fault in running.store.faults()] == [ProblemId.BUCKET_LOST]
+    assert running.store.desired.app("live") is not None
+
+
+@pytest.mark.slow
+async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) -> None:
+    cluster = NatsCluster()
+    try:
+        await cluster.start()
+        settings = settings_for(*cluster.servers)
+        wanted = apps("app", 20_000)
+        async with connect(settings) as client:
+            await restore_bucket(client, STATE, wanted, replicas=3)
+            backup = await from_nats(client, settings)
+            write_backup(tmp_path / "backup", backup)
+            await client.create(BucketKind.USAGE, 1, after_revision=0)
+            await client.set_replicas(BucketKind.USAGE, 3)
+            usage = await client.info(BucketKind.USAGE)
+        assert usage is not None
+        assert usage.replicas == backup.buckets[STATE].replicas == 3
+        assert backup.buckets[STATE].records.keys() == wanted.records.keys()
+    finally:
+        cluster.stop()
