@@ -173,10 +173,13 @@ def test_a_key_rotation_loses_no_request(
         wait_for("asleep")
 
         # Whoever has the old key can no longer pose as a gateway.
-        assert end(gateway) == 0
+        for server in (pinned, joined, gateway):
+            assert end(server) == 0
         gateway.config.write_text(gateway.config.read_text().replace("new.seed", "old.seed"))
         gateway.spawn()
+        wait_until(lambda: Gateway.ready(gateway))
         for host in (pinned, joined):
+            host.spawn()
             wait_until(lambda host=host: "was retired by a key rotation" in host.log())  # type: ignore[misc]
         for server in (first, gateway, sidecar, pinned, joined, asleep):
             assert "Traceback" not in server.log()

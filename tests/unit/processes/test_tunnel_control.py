@@ -330,6 +330,25 @@ async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_pa
     await gateway.tunnels.stop()
 
 
+async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """13.4: a host that has never reported its keys may be locked out by the next step."""
+    monkeypatch.setattr("smartgw.processes.tunnel_control.START_SECONDS", 0.0)
+    old, new = (identity_of(name).public_key for name in ("old", "new"))
+    gateway = Gateway(tmp_path, "first-use")
+    gateway.tunnels.own_key = old
+    gateway.tunnels.start()
+    assert isinstance(await gateway.open(), AdmittedTunnel)
+    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
+        own = {"id": CLUSTER, "gateways": ["https://gw.test:8443"], "keys": keys, "state": "active"}
+        directory = parse(json.dumps({"clusters": [own]}).encode(), by_hand=True)
+        gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
+        assert [fault.facts for fault in gateway.tunnels.faults()] == expected
+    await gateway.tunnels.stop()
+
+
 def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -> None:
     """13.5: the address and the pin come from the directory, and are never this gateway's."""
     keys = [identity_of(name).public_key.text for name in "abcde"]
