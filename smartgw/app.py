@@ -560,12 +560,11 @@ class SmartGateway:
         if bus is not None:
             healthy = 0 if self._watch is None else self._watch.hosts.healthy
             yield from outage(bus, healthy)
+            yield from self._nats.faults(self._pool.unheard())
         # The state and the certificates lie on the bus, and need a moment after an outage.
         away = bus is not None and (
             not bus.connected or (bus.back_at is not None and now - bus.back_at < _RETURN_SECONDS)
         )
-        if not away:
-            yield from self._nats.faults(self._pool.unheard())
         parts = (
             *(self._trust, self._state, self.directory, self._dns, self._credentials, plane),
             *(pool, self.acceptance, self.rollouts),

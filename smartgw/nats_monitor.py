@@ -164,8 +164,10 @@ class NatsMonitor:
             error = "" if bus.connected else "no connection"
             self._servers = evaluate_servers([Observation(name, address, error)])
             return  # the only server's failure is reported as bus_down
+        # After a full outage, the monitor's connections need a moment to return, too.
+        earlier = self._server_failures if bus.connected else {}
         self._server_failures = {
-            server.name: self._server_failures.get(server.name, 0) + 1
+            server.name: earlier.get(server.name, 0) + 1
             for server in self._servers
             if server.state is not ServerState.UP
         }
