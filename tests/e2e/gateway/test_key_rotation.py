@@ -173,8 +173,8 @@ def test_a_key_rotation_loses_no_request(
         wait_for("asleep")
 
         # Whoever has the old key can no longer pose as a gateway.
-        for server in (pinned, joined, gateway):
-            assert end(server) == 0
+        for process in (pinned, joined, gateway):
+            assert end(process) == 0
         gateway.config.write_text(gateway.config.read_text().replace("new.seed", "old.seed"))
         gateway.spawn()
         wait_until(lambda: Gateway.ready(gateway))
