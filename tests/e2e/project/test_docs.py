@@ -36,6 +36,7 @@ from smartgw.readiness import Phase
 from smartgw.routing import clusters
 from smartgw.routing.forward_tokens import TokenFault
 from smartgw.routing.policy import STICKY_COOKIE
+from smartgw.routing.reserved import Reserved
 from smartgw.state import last_desired, last_good, shared
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
@@ -179,8 +180,8 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
         elif text.startswith(("[[routes]]", "[[plugins]]")):
             rules = app_rules.read(tomllib.loads(text))
             assert rules.routes or rules.plugins
-        elif text.startswith(("[apps.", "[[rules.", "delete = ")):
-            assert read_document(ChangeWrite(**tomllib.loads(text))).faults == []
+        elif text.startswith(("[apps.", "[[rules.", "delete = ", "manager = ")):
+            assert read_document(ChangeWrite(**tomllib.loads(text)), Reserved()).faults == []
         else:
             Settings.model_validate(tomllib.loads(text))
 

@@ -1,6 +1,8 @@
 """Rollouts through two real gateways. The second has two workers, and reviews its changes."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -275,6 +277,13 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
     wait_until(lambda: all(why in str(call(gateway, "GET", "problems")) for gateway in pair))
     assert "0 of the 200 requests" in run("rollout", rollout.id, *endpoint)[1]
     assert rollout.shown()["state"] == "paused"
+    command = (sys.executable, "-m", "smartgw", "rollout", rollout.id, "--watch", *endpoint)
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as watching:
+        try:
+            assert watching.stderr is not None
+            assert watching.stderr.readline() == f"Rollout {rollout.id} is waiting: {why}\n"
+        finally:
+            watching.kill()
     rollout.reach("rolled_back", "abort")
 
     with ThreadPoolExecutor(1) as pool:
