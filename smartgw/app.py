@@ -136,8 +136,11 @@ class SmartGateway:
             on_change=self._changes.note,
         )
         self.acceptance = Acceptance(self, self._decided, self._audit.event)
+        self._api = Api(
+            self, self._credentials, self._audit, sessions_claim=settings.domains.sessions
+        )
         self._api_listeners = ApiListeners(
-            Api(self, self._credentials, self._audit, sessions_claim=settings.domains.sessions),
+            self._api,
             self._credentials.operator,
             split_host_port(settings.listen.internal)[0],
             settings.state.dir,
@@ -324,6 +327,7 @@ class SmartGateway:
             await self._worker_pool.start()
         self.tunnels.start()
         await self._watch.start()
+        self._watch.queries.handler = self._api.relay.answer
 
     async def stop(self) -> None:
         """Close everything, even after a failed start. Drain first, or requests are lost."""
@@ -368,7 +372,7 @@ class SmartGateway:
     # ---- drain, handover, reload ----
 
     async def drain_host(self, host_id: str, *, undo: bool) -> bool:
-        """Drain a host, or undo that. Return False if it is unknown."""
+        """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
         return self._hosts.drain(host_id, undo=undo)
 
     def reject(self, why: str) -> None:
@@ -766,6 +770,11 @@ class SmartGateway:
             self._data_plane.register(desired, difference.apps, difference.linked_apps)
         if difference.enrolments and self._trust is not None:
             self._trust.enrol(self.tunnels.follow(desired))
+        if difference.drains:
+            cluster = self.settings.cluster
+            self._hosts.follow_drains(
+                {one.host_id for one in desired.drains() if one.cluster == cluster}
+            )
         self.dns.follow(desired, difference.zones)
         uses_domains = difference.domains or difference.probers or self._domains is not None
         if uses_domains and self.domains is not None:

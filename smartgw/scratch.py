@@ -8,13 +8,17 @@ import contextlib
 import fcntl
 import os
 import shutil
+import stat
 import tempfile
 import time
+from collections.abc import Collection
 from pathlib import Path
 from types import TracebackType
 from typing import Final
 
 PREFIX: Final = "smartgw-run-"
+ENDPOINT_FILE: Final = "endpoint"
+"""Tells commands the address of a gateway's internal listener, and the id of its installation."""
 _LOCK: Final = "lock"
 _MAKING_SECONDS: Final = 60.0
 """A folder without a lock is younger than this, or its process was killed while it made it."""
@@ -61,13 +65,26 @@ def remove_left(parent: Path) -> None:
                 shutil.rmtree(path, ignore_errors=True)
 
 
+def folders_in_use(users: Collection[int]) -> list[Path]:
+    """Return the private folders of the running processes of these users."""
+    found = []
+    for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
+        with contextlib.suppress(OSError):
+            status = path.lstat()
+            private = stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
+            if private and status.st_uid in users and not _is_left(path, status.st_mtime):
+                found.append(path)
+    return found
+
+
 def _is_left(path: Path, changed: float) -> bool:
     try:
         lock = os.open(path / _LOCK, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     except FileNotFoundError:
         return time.time() > changed + _MAKING_SECONDS
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # Shared, so that two concurrent checks do not mistake each other for the owner.
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     finally:

@@ -17,6 +17,7 @@ from smartgw.changes.acceptance import Acceptance
 from smartgw.changes.effects import app_change
 from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_readable
 from smartgw.config.load import Settings
+from smartgw.gateway_queries import GatewayQueries
 from smartgw.nameserver import Nameserver
 from smartgw.problems import changes as changed
 from smartgw.problems.app_counts import AppCounts
@@ -30,9 +31,11 @@ from smartgw.problems.judge import judge
 from smartgw.problems.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
 from smartgw.problems.regressions import WATCH_SECONDS, RegressionWatch
 from smartgw.problems.report import (
+    HEARTBEAT_SECONDS,
     REPORT_SECONDS,
     REPORTS,
     GatewayReport,
+    Presence,
     ReportBook,
     ReportedProblem,
     SharedProblem,
@@ -178,6 +181,14 @@ class ProblemWatch:
         self.apps = AppCounts(self._tenant_of)
         self._bus = None if make_bus is None else make_bus(self._on_bus)
         self.usage = UsageLedger(settings, self._bus)
+        self.queries = GatewayQueries(
+            cluster=self._cluster,
+            gateway=self._id,
+            bucket=settings.state.bucket,
+            identity=identity,
+            publish=self._publish_query,
+            keys_of=self._query_keys_of,
+        )
         self._capacity = CapacityWatch()
         self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
         self._figures = gateway.figures()
@@ -217,6 +228,7 @@ class ProblemWatch:
     async def stop(self) -> None:
         """Tell the others that this gateway ends in order, and stop."""
         await end(*self._tasks)
+        await self.queries.stop()
         traffic = self._gateway.take_traffic()
         self.usage.add(traffic.calls, traffic.tenants)
         await self.usage.stop()
@@ -262,6 +274,12 @@ class ProblemWatch:
         for report, current in ((self._made(), True), *self._book.last(time.monotonic())):
             if self.shares_state(report):
                 yield report, current
+
+    def presence(self) -> list[Presence]:
+        """Return the other gateways of this shared state, and when each last reported."""
+        listening = 0.0 if self._bus is None else self._bus.back_at or 0.0
+        found = self._book.presence(time.monotonic(), listening)
+        return [one for one in found if self.shares_state(one.report)]
 
     def shares_state(self, report: GatewayReport) -> bool:
         """Return whether a gateway has the same shared state. One bus may have several."""
@@ -401,7 +419,8 @@ class ProblemWatch:
         if begun or ended or now >= self._due or places != self._places:
             self._places = places
             # One that nobody can hear yet is told again soon.
-            self._due = now + (REPORT_SECONDS if not self._bus or self._bus.connected else 0)
+            interval = REPORT_SECONDS if self._bus is None else HEARTBEAT_SECONDS
+            self._due = now + (interval if not self._bus or self._bus.connected else 0)
             self.report_now()
 
     def _tenant_of(self, app_id: str) -> str:
@@ -482,7 +501,7 @@ class ProblemWatch:
             if lasting and "permissions violation" in bus.fault:
                 yield PartFault(ProblemId.REPORTS_REFUSED, {"why": bus.fault})
             if bus.connected:
-                yield from self._book.silent(now, bus.back_at or 0.0)
+                yield from self._book.silent(now, bus.back_at or 0.0, self._cluster)
                 yield from self._book.outdated(now)
 
     # ---- other clusters ----
@@ -594,6 +613,7 @@ class ProblemWatch:
             reads=FORMS,
             state=self._gateway.acceptance.report,
             awaits=max(self._awaited, default=0),
+            answers_queries=self._bus is not None,
             **{name: value for more in self.reporters for name, value in more().items()},
         )
 
@@ -638,8 +658,20 @@ class ProblemWatch:
             payload = signed(changed.CONTEXT, data, self._identity)
             self._bus.publish(subject_of(self._cluster, self._id), payload)
 
+    def _publish_query(self, subject: str, payload: bytes) -> bool:
+        # During a handover, only one of the two processes speaks for this gateway.
+        if self._bus is None or not self.reporting:
+            return False
+        return self._bus.publish(subject, payload)
+
+    def _query_keys_of(self, cluster: str) -> Sequence[PublicKey] | None:
+        """Return the keys of a cluster, or None if the directory does not trust the cluster."""
+        keys = self._keys_of(cluster)
+        trusted = keys or cluster == self._cluster or not self._gateway.view.keys
+        return keys if trusted else None
+
     def _heard(self, subject: str, payload: bytes) -> None:
-        if subject == subject_of(self._cluster, self._id):
+        if subject == subject_of(self._cluster, self._id) or self.queries.receive(subject, payload):
             return
         keys = self._keys_of(subject.split(".")[1])
         report = decode(payload, subject, keys)

@@ -5,6 +5,7 @@ those that change state unless the settings disable them there.
 """
 
 import asyncio
+import hashlib
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -26,8 +27,10 @@ from smartgw.api.changes.waits import Waits
 from smartgw.api.cluster_keys import ClusterKeysApi
 from smartgw.api.control import Control
 from smartgw.api.domains import Domains
+from smartgw.api.drain import DrainApi
 from smartgw.api.explain import Explain
 from smartgw.api.gateway import GatewayView
+from smartgw.api.installation import InstallationApi
 from smartgw.api.keys import KeysApi
 from smartgw.api.metering import Metering, ServiceRates
 from smartgw.api.observed import HEALTHZ, ClustersApi, DiscoveryApi, Observed, ProblemsApi, healthz
@@ -44,6 +47,7 @@ from smartgw.api.operations import (
     refuse_methods,
 )
 from smartgw.api.page import LIVE, LiveStreams, OverviewApi, answer
+from smartgw.api.relay import Relay
 from smartgw.api.resolve import Resolve
 from smartgw.api.rules import RulesApi
 from smartgw.api.tenant_admission import TenantAdmission
@@ -90,8 +94,9 @@ class Api:
         self._rates = ServiceRates(lambda: gateway.rates)
         self._admission = TenantAdmission(lambda: gateway.durable)
         self._metering = Metering(lambda: gateway.meter, lambda: gateway.rates, self._rates)
-        self._problems = ProblemsApi(gateway)
-        observed = Observed(gateway, audit, self._families)
+        self.relay = Relay(gateway)
+        self._problems = ProblemsApi(gateway, self.relay)
+        observed = Observed(gateway, self.relay, self._families)
         discovery = DiscoveryApi(gateway)
         clusters = ClustersApi(gateway)
         domains = Domains(gateway, audit, self._metering if sessions_claim else None)
@@ -133,6 +138,8 @@ class Api:
             *CertificateControl(lambda: gateway.certificates, audit).bounds,
             *zones.bounds,
             *observed.control,
+            *InstallationApi(gateway, self.relay, observed.status).bounds,
+            *DrainApi(gateway, self.relay, audit).bounds,
             *self._problems.bounds,
             *OverviewApi(gateway).bounds,
             *ChangesApi(gateway).bounds,
@@ -140,11 +147,19 @@ class Api:
             *self._gateways.bounds,
             *RolloutsApi(gateway, audit).bounds,
             *ProbesApi(gateway).bounds,
-            *Explain(gateway, domains.explain).bounds,
+            *Explain(gateway, self.relay, domains.explain).bounds,
             *UsageApi(lambda: gateway.watch.usage).bounds,
         )
         self._live = LiveStreams((*self._open, *self._control))
         self._internal: tuple[Bound, ...] = (*observed.internal, (LIVE, self._live.stream))
+
+    @property
+    def installation_id(self) -> str:
+        """A digest that is equal for gateways with the same NATS servers and shared state."""
+        settings = self._gateway.settings
+        bucket = "" if settings.state.sources else settings.state.bucket
+        shared = [sorted(settings.bus.servers), bucket] if bucket else settings.listen.internal
+        return hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:16]
 
     def operations(self, *, internal: bool, control: bool = True) -> tuple[Bound, ...]:
         """Return the operations of the internal listener, or of the gateway's own hostnames."""

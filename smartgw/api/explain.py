@@ -6,9 +6,11 @@ and why some of its hosts get no requests.
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any, Final, Literal
 
+from aiohttp import web
 from pydantic import Field
 
 from smartgw.api import models
@@ -18,6 +20,7 @@ from smartgw.api.gateway import GatewayView
 from smartgw.api.models import PolicyResource
 from smartgw.api.observed import HOSTS_AT_ONCE
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.relay import ReadCall, Relay
 from smartgw.proxy.explain import Question
 from smartgw.routing.hostname import hostname_of
 
@@ -226,18 +229,24 @@ class Explain:
     """The operation is in `bounds`. `claimed` returns the claims for an unknown hostname."""
 
     def __init__(
-        self, gateway: GatewayView, claimed: Callable[[str], list[dict[str, str]]]
+        self, gateway: GatewayView, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
     ) -> None:
         self._gateway = gateway
         self._claimed = claimed
-        self.bounds: tuple[Bound, ...] = ((EXPLAIN, self._explain),)
+        operation, self._relayed = relay.bind(EXPLAIN, self._explain)
+        self.bounds: tuple[Bound, ...] = ((operation, self._with_client),)
 
-    async def _explain(self, call: Call) -> Reply:
+    async def _with_client(self, call: Call) -> Reply | web.StreamResponse:
+        # Only this gateway knows the caller's address, even if another gateway answers.
+        query = call.query.model_copy(update={"client": _client(call.query.client, call)})
+        return await self._relayed(replace(call, query=query))
+
+    async def _explain(self, call: ReadCall) -> Reply:
         asked: ExplainOf = call.query
         question = Question(
             host=asked.host,
             method=asked.method,
-            client=_client(asked.client, call),
+            client=asked.client,
             target=asked.path,
             origin=asked.origin,
             header=asked.header,

@@ -110,7 +110,7 @@ class GatewayView(Protocol):
         """The directory of clusters, None before the gateway has started."""
 
     async def drain_host(self, host_id: str, *, undo: bool) -> bool:
-        """Drain a host, or undo that. Return False if it is unknown."""
+        """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
 
     async def routing_updated(self) -> None:
         """Wait until every process of this gateway routes by the changes it has received so far."""

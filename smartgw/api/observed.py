@@ -1,4 +1,4 @@
-"""The API's operations on status, problems, hosts and drain (contract 11.1, 11.3, 10.1, 17)."""
+"""The API's operations on status, problems and hosts (contract 11.3, 10.1, 17)."""
 
 import asyncio
 import heapq
@@ -15,13 +15,12 @@ from operator import itemgetter
 from typing import Any
 
 from aiohttp import web
-from pydantic import Field
 
 from smartgw.api import models
-from smartgw.api.answers import ApiError, json_body, json_response, parameter, rfc3339
-from smartgw.api.audit import Audit
+from smartgw.api.answers import ApiError, json_body, parameter, rfc3339
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.api.relay import ReadCall, Relay
 from smartgw.callers.terms import OPEN
 from smartgw.errors import ANSWERS, Reason
 from smartgw.problems.catalogue import RUNBOOK, USUAL
@@ -122,51 +121,16 @@ STATUS = Operation(
 )
 
 
-class DrainWrite(models.Model):
-    """The gateway or host to drain, or to use again."""
-
-    host: models.Id | None = Field(
-        default=None, examples=["shop-1"], description="A host instead of the gateway."
-    )
-    undo: bool = Field(default=False, description="Back into use.")
-
-
-class Drained(models.Model):
-    """The result: `phase` of the gateway, or `drained` of the host."""
-
-    phase: str | None = Field(default=None, examples=["unready"])
-    host: str | None = Field(default=None, examples=["shop-1"])
-    drained: bool | None = Field(default=None, examples=[True])
-
-
-DRAIN = Operation(
-    "drain",
-    "POST",
-    "/api/v3/drain",
-    "Take this gateway, or a host, out of use and back",
-    "Safe to repeat. It is forgotten with a restart, and a host is drained at this gateway only.",
-    "gateway",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Done, or begun.", Drained),
-        ResponseSpec(404, "The host is not known.", models.Error),
-        ResponseSpec(409, "The gateway is ending, which cannot be undone.", models.Error),
-    ),
-    body=DrainWrite,
-)
-
-
 class Observed:
     """The operations are in `internal` and `control`. `more` returns further metrics."""
 
     def __init__(
         self,
         gateway: GatewayView,
-        audit: Audit,
+        relay: Relay,
         more: Callable[[], Iterable[Family]] = tuple,
     ) -> None:
         self._gateway = gateway
-        self._audit = audit
         self._more = more
         self.internal: tuple[Bound, ...] = (
             (READYZ, self._readyz),
@@ -174,10 +138,9 @@ class Observed:
             (APP_METRICS, self._app_metrics),
         )
         self.control: tuple[Bound, ...] = (
-            (HOSTS, self._hosts),
-            (HOST, self._host),
-            (STATUS, self._status),
-            (DRAIN, self._drain),
+            relay.bind(HOSTS, self._hosts),
+            relay.bind(HOST, self._host),
+            relay.bind(STATUS, self._status),
         )
 
     async def _readyz(self, call: Call) -> Reply:
@@ -203,7 +166,7 @@ class Observed:
             body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
         )
 
-    async def _hosts(self, call: Call) -> Reply:
+    async def _hosts(self, call: ReadCall) -> Reply:
         page: models.Page = call.query
         later = (host for host in self._gateway.hosts() if host.host_id > page.cursor)
         found = heapq.nsmallest(page.limit + 1, later, key=lambda host: host.host_id)
@@ -218,7 +181,7 @@ class Observed:
             }
         )
 
-    async def _host(self, call: Call) -> Reply:
+    async def _host(self, call: ReadCall) -> Reply:
         host = self._gateway.host(call.path["host_id"])
         if host is None:
             raise unknown_host(call.path["host_id"])
@@ -226,7 +189,11 @@ class Observed:
         desired = desired_of(self._gateway)
         return Reply(host_json(host, now, time.time() - now, dialled, desired))
 
-    async def _status(self, call: Call) -> web.Response:
+    async def _status(self, call: ReadCall) -> Reply:
+        return Reply(await self.status())
+
+    async def status(self) -> dict[str, Any]:
+        """Return the status of this gateway as JSON values."""
         await self._gateway.refresh()
         hosts = self._gateway.hosts()
         states: Counter[str] = Counter()
@@ -238,40 +205,16 @@ class Observed:
             if number % HOSTS_AT_ONCE == HOSTS_AT_ONCE - 1:
                 await asyncio.sleep(0)
         shown = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
-        return json_response(
-            {
-                "time": rfc3339(time.time()),
-                **self._gateway.status(),
-                "readiness": asdict(self._gateway.readiness()),
-                "hosts": {"total": len(hosts), "by_state": dict(states)},
-                "apps": {
-                    "total": len(apps),
-                    "shown": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
-                },
-            }
-        )
-
-    async def _drain(self, call: Call) -> Reply:
-        asked: DrainWrite = call.body
-        gateway = self._gateway
-        if asked.host is not None:
-            host = gateway.host(asked.host)
-            if host is None or not await gateway.drain_host(asked.host, undo=asked.undo):
-                raise unknown_host(asked.host)
-            before = {"state": str(host.state)}
-            done = {"host": asked.host, "drained": not asked.undo}
-            subject = {"host_id": asked.host}
-        else:
-            before = {"phase": gateway.leaving.phase.value}
-            if not asked.undo:
-                await gateway.leaving.begin()
-            elif not await gateway.leaving.undo():
-                raise ApiError(409, "ending", "the gateway is ending, which cannot be undone")
-            done = {"phase": gateway.leaving.phase.value}
-            subject = {}
-        action = "drain.undo" if asked.undo else "drain"
-        await self._audit.note(call.service, call.request_id, action, subject, before, done)
-        return Reply(done)
+        return {
+            "time": rfc3339(time.time()),
+            **self._gateway.status(),
+            "readiness": asdict(self._gateway.readiness()),
+            "hosts": {"total": len(hosts), "by_state": dict(states)},
+            "apps": {
+                "total": len(apps),
+                "shown": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
+            },
+        }
 
     def _common_families(self) -> Iterable[Family]:
         readiness = self._gateway.readiness()
@@ -567,14 +510,14 @@ REQUESTS = Operation(
 class ProblemsApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: GatewayView, relay: Relay) -> None:
         self._gateway = gateway
         self.bounds: tuple[Bound, ...] = (
             (PROBLEMS, self._problems),
             (EVENTS, self._events),
             (TRAFFIC, self._traffic),
             (ALL_TRAFFIC, self._all_traffic),
-            (REQUESTS, self._requests),
+            relay.bind(REQUESTS, self._requests),
         )
 
     async def _problems(self, call: Call) -> Reply:
@@ -635,7 +578,7 @@ class ProblemsApi:
         ended = self._gateway.watch.traffic.ended + time.time() - time.monotonic()
         return {"ended": rfc3339(ended), "step_seconds": STEP, **history}
 
-    async def _requests(self, call: Call) -> Reply:
+    async def _requests(self, call: ReadCall) -> Reply:
         asked: models.WrongRequests = call.query
         found = self._gateway.watch.requests.find(
             asked.limit, request_id=asked.id, app_id=asked.app, host_id=asked.host

@@ -5,6 +5,7 @@ or quoted, because anyone who reaches the listener could fill the disk.
 """
 
 import asyncio
+import contextlib
 import re
 import secrets
 import socket
@@ -29,7 +30,7 @@ from smartgw.api.answers import ApiError
 from smartgw.api.api import Api
 from smartgw.api.callers.operator import Operator
 from smartgw.config.fields import DeadlinesConfig
-from smartgw.scratch import ScratchFolder
+from smartgw.scratch import ENDPOINT_FILE, ScratchFolder, write_private
 from smartgw.transport.timeouts import Deadlines
 from smartgw_hosts.protocol.addresses import authority_of
 from smartgw_hosts.tasks import end
@@ -396,7 +397,10 @@ class ApiListeners:
         """Write the operator's token file for the internal listener on this socket."""
         own = self._own_folder()
         folders = [own] if self._state is None else [self._state, own]
-        self._operator.write(folders, authority_of(*sock.getsockname()[:2]))
+        address = authority_of(*sock.getsockname()[:2])
+        self._operator.write(folders, address)
+        with contextlib.suppress(OSError):  # commands then need --endpoint
+            write_private(own / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
 
     def configure(self, waits: DeadlinesConfig) -> None:
         """Change the timeouts."""

@@ -2,7 +2,7 @@
 
 | the token of | is shown to |
 |---|---|
-| an option or a variable | the gateway that an option or a variable names, else the default one |
+| an option or a variable | the gateway that an option or a variable names, else the local one |
 | a demo | the gateways that its own demo.json names |
 | the operator of the machine | a gateway on it that has proved to have this token |
 """
@@ -78,6 +78,11 @@ def demo(folder: Path, *, named: bool) -> DemoCredentials:
         return DemoCredentials()
 
 
+def own_users() -> set[int]:
+    """Return the ids of the current user. Whoever became root by sudo is still the same person."""
+    return {os.geteuid(), int(os.environ.get("SUDO_UID") or os.geteuid())}
+
+
 def read_own(path: Path, most: int, *, foreign: bool = False) -> bytes:
     """Read a regular file. Raises OSError.
 
@@ -85,9 +90,7 @@ def read_own(path: Path, most: int, *, foreign: bool = False) -> bytes:
     """
     with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
         found = os.fstat(file.fileno())
-        # Whoever became root by sudo is still the same person.
-        users = {os.geteuid(), int(os.environ.get("SUDO_UID") or os.geteuid())}
-        own = found.st_uid in users and not found.st_mode & 0o022
+        own = found.st_uid in own_users() and not found.st_mode & 0o022
         if not stat.S_ISREG(found.st_mode) or not (foreign or own):
             raise PermissionError(EPERM, "another user wrote it, or could have", str(path))
         return file.read(most)

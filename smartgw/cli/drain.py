@@ -1,9 +1,11 @@
 """`smartgw drain`: drains a gateway or a host (contract 11.1)."""
 
 import argparse
+from collections.abc import Sequence
+from dataclasses import replace
 
 from smartgw.cli import CommandError, known
-from smartgw.cli.endpoint import GATEWAY, WHERE, ask, endpoints
+from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, ask, ask_any, done, endpoints
 from smartgw.cli.layout import tell
 from smartgw.cli.parser import argument
 
@@ -11,8 +13,10 @@ HELP = "take a gateway, or one host, out of use and back"
 EXAMPLES = f"""\
 A drained gateway says that it is not ready, waits processes.unready_wait, accepts nobody any
 more and ends what is open within processes.drain (streams: drain_streams), like one that is told
-to end; but it goes on running, and --undo has it serve again. A drained host gets no new
-requests; what it carries goes on. Nothing of it outlives a restart.
+to end; but it goes on running, and --undo has it serve again. A restart ends its drain.
+
+A drained host gets no new requests from any gateway, and its requests in flight continue. The host
+may be in any cluster. It stays drained until --undo, even if it or a gateway restarts.
 
 {WHERE}
 examples:
@@ -20,28 +24,46 @@ examples:
   smartgw drain --undo
   smartgw drain --host shop-1
 """
-
+HOST_TIMEOUT = 20.0
+"""Seconds to find the host, store its drain, and wait for all gateways to confirm."""
 
 ARGUMENTS = (
     *GATEWAY,
     argument("--host", metavar="HOST", help="a host instead of the gateway"),
+    argument("--cluster", metavar="ID", help="the host's cluster, if several have that host id"),
     argument("--undo", action="store_true", help="back into use"),
 )
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
+    gateways = endpoints(args, exact=not args.host)
+    if args.host:
+        return _drain_host(gateways, args)
+    if args.cluster:
+        raise CommandError("--cluster names the cluster of a host, so it needs --host")
     if len(gateways) > 1:
         named = ", ".join(gateway.address for gateway in gateways)
         raise CommandError(f"the demo has several gateways; name one with --endpoint: {named}")
     (endpoint,) = gateways
-    asked = {"undo": args.undo, **({"host": args.host} if args.host else {})}
-    told = ask(endpoint, "POST", "/api/v3/drain", asked)
-    answer = known.found(gateways, args.host or "", told)
-    if args.host:
-        text = f"host {args.host} is {'out of' if answer['drained'] else 'back in'} use"
+    answer = done(ask(endpoint, "POST", "/api/v3/drain", {"undo": args.undo}))
+    words = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
+    tell(answer, [f"the gateway at {endpoint.address} is {words}"], as_json=args.json)
+    return 0
+
+
+def _drain_host(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+    body = {"undo": args.undo, "host": args.host}
+    if args.cluster:
+        body["cluster"] = args.cluster
+    patient = [replace(gateway, timeout=HOST_TIMEOUT) for gateway in gateways]
+    answer = known.found(gateways, args.host, ask_any(patient, "POST", "/api/v3/drain", body)[1])
+    text = f"host {args.host} is {'out of' if answer['drained'] else 'back in'} use"
+    if answer.get("shared"):
+        lines = [f"{text} in cluster {answer['cluster']}"]
     else:
-        words = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
-        text = f"the gateway at {endpoint.address} is {words}"
-    tell(answer, [text], as_json=args.json)
+        why = "the shared state is unavailable, or a gateway is too old"
+        lines = [f"{text} on this gateway only: {why}"]
+    if pending := answer.get("pending"):
+        lines.append(f"not confirmed yet by {', '.join(pending)}; see smartgw gateways")
+    tell(answer, lines, as_json=args.json)
     return 0

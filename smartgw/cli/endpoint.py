@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.api.callers.operator_proof import NONCE_FIELD
-from smartgw.cli import CommandError, credentials, progress
+from smartgw.cli import CommandError, credentials, local_gateway, progress
 from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Reached
 from smartgw.cli.layout import complain
 from smartgw.cli.parser import Action, Argument, argument
@@ -34,16 +34,20 @@ LONG_TIMEOUT = 120.0
 """For a body that is not JSON: a zone of 100,000 records takes ten seconds to be read."""
 MAX_ANSWER = 512 << 20
 PAGE = 1000
+MAX_CONCURRENT = 8
+"""Gateways that a command queries at the same time."""
+_RELAYED = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
+"""The operations that a gateway can run on another gateway."""
 _ADDRESS = re.compile(
     r"(?:(?P<scheme>https?)://)?(?P<host>[\w.-]+|\[[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{1,5}))?/?",
     re.ASCII | re.IGNORECASE,
 )
 WHERE = f"""\
 The gateway is the one of --endpoint, else ${ENDPOINT_VARIABLE}, else those of a demo that runs in
---dir, else {DEFAULT_ENDPOINT}. The token is that of --token-file or --token, else ${TOKEN_VARIABLE}
-or ${TOKEN_FILE_VARIABLE}. A demo has a token of its own and is shown no other. Without any token
-it is the one that the gateway made for the operator of its machine, in a file that its own user
-and root can read.
+--dir, else the one on this machine. The token is that of --token-file or --token, else
+${TOKEN_VARIABLE} or ${TOKEN_FILE_VARIABLE}. A demo has a token of its own and is shown no other.
+Without any token it is the one that the gateway made for the operator of its machine, in a file
+that its own user and root can read.
 """
 
 Body = Mapping[str, object] | bytes | None
@@ -65,12 +69,14 @@ class Unreachable(CommandError):
 class ApiEndpoint:
     """A gateway: `host:port` or a URL, and a token if one is known.
 
-    `timeout` is in seconds. Large answers have more.
+    `timeout` is in seconds. Large answers have more. With `relay_to`, the gateway at `address`
+    forwards questions about hosts and requests to that `cluster/gateway`.
     """
 
     address: str
     token: str | None = field(default=None, repr=False)
     timeout: float = TIMEOUT
+    relay_to: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +133,12 @@ def action(text: str, *arguments: Argument) -> Action:
     return Action(text, WHERE, (*arguments, *again))
 
 
-def endpoints(args: argparse.Namespace, role: str = "service") -> list[ApiEndpoint]:
+def endpoints(
+    args: argparse.Namespace, role: str = "service", *, exact: bool = False
+) -> list[ApiEndpoint]:
     """Return the requested gateways with their tokens. For a demo, `role` selects the token.
+
+    `exact`: the command changes one gateway, so it must not pick one of several local gateways.
 
     Raises CommandError.
     """
@@ -157,7 +167,7 @@ def endpoints(args: argparse.Namespace, role: str = "service") -> list[ApiEndpoi
     if args.dir is not None:
         # Rather nothing than a change at a gateway that was not meant.
         raise CommandError(f"{args.dir}: no demo is described there; name its folder with --dir")
-    return [ApiEndpoint(DEFAULT_ENDPOINT, token)]
+    return [ApiEndpoint(local_gateway.find(DEFAULT_ENDPOINT, exact=exact), token)]
 
 
 # ---- one request ----
@@ -174,6 +184,8 @@ def ask(
 
     Raises Unreachable without a response of a gateway.
     """
+    if endpoint.relay_to and _RELAYED.fullmatch(path):
+        path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
     answer, proven = _ask(endpoint, method, path, body, fields or {})
     return answer if proven is None else _ask(proven, method, path, body, fields or {})[0]
 
@@ -366,10 +378,12 @@ def ask_each(
     Each result has its `endpoint`, and the facts or an `error`.
     """
     futures = [Future[Mapping[str, Any]]() for _ in gateways]
+    slots = threading.Semaphore(MAX_CONCURRENT)
 
     def wait_for(future: Future[Mapping[str, Any]], gateway: ApiEndpoint) -> None:
         try:
-            future.set_result(question(gateway))
+            with slots:
+                future.set_result(question(gateway))
         except CommandError as error:
             future.set_result({"error": str(error)})
         except BaseException as error:
@@ -379,7 +393,7 @@ def ask_each(
         # Whoever presses Ctrl-C does not wait for them.
         threading.Thread(target=wait_for, args=(future, gateway), daemon=True).start()
     return [
-        {"endpoint": gateway.address, **future.result()}
+        {"endpoint": gateway.relay_to or gateway.address, **future.result()}
         for future, gateway in zip(futures, gateways, strict=True)
     ]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from smartgw.cli import CommandError, known, things
+from smartgw.cli import CommandError, installation, known, things
 from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
@@ -27,8 +27,8 @@ from smartgw.cli.suggest import nearest
 HELP = "say what a gateway would do with a request, and why"
 EXAMPLES = f"""\
 Takes what a browser's address bar gives, a hostname, or the id of an app, a host, a cluster, a
-gateway, or a request: that of an error page. Nothing is sent, counted or charged. Each gateway has
-its own view; with several all are asked.
+gateway, or a request: that of an error page. Nothing is sent, counted or charged. One gateway of
+each cluster answers.
 
 {WHERE}
 examples:
@@ -69,7 +69,9 @@ def run(args: argparse.Namespace) -> int:
     host, path = requested(args.host)
     asked = {"host": host, "method": args.method, "path": args.path or path}
     asked |= {name: getattr(args, name) for name in _MORE if getattr(args, name)}
-    gateways = endpoints(args)
+    direct = endpoints(args)
+    gateways, missing = installation.everywhere(direct)
+    installation.warn_of_missing("explain", missing)
     found = _explained(gateways, asked)
     told = [gateway for gateway in found if "error" not in gateway]
     meant = None
@@ -80,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
             found = _explained(gateways, asked | {"host": served[0]})
         else:
             meant = nearest_hostname(host, [name for names in apps.values() for name in names])
-            code = _explain_id(gateways, args.host.strip(), meant, as_json=args.json)
+            code = _explain_id(direct, args.host.strip(), meant, as_json=args.json)
             if code is not None:
                 return code
     told = [gateway for gateway in found if "error" not in gateway]
@@ -127,7 +129,10 @@ def _explain_id(
 
     Raises CommandError, with the hostname that may be `meant`, if nothing has it.
     """
-    found = things.look_up(gateways, text) if len(text) <= things.MAX_ID else []
+    found = []
+    if len(text) <= things.MAX_ID:
+        # Only the gateway that served a request knows its id.
+        found = things.look_up(installation.everywhere(gateways, every_gateway=True)[0], text)
     if things.is_known(found):
         tell({"gateways": found}, things.described(found, text), as_json=as_json)
         return name_silent("explain", found)

@@ -6,12 +6,12 @@ from typing import Any
 
 from smartgw.cli import gateways_apart
 from smartgw.cli.endpoint import GATEWAY, WHERE, action, ask_any, done, endpoints
-from smartgw.cli.layout import beside, listing, tell
+from smartgw.cli.layout import beside, duration, listing, tell
 
 HELP = "show which changes each gateway has in force, and what it refuses"
 EXAMPLES = f"""\
 A generation is the number of a change. Gateways with the same version have the same records in
-force. The exit code is 1 if a gateway refuses a change, is 10 s behind, or is silent for 60 s.
+force. The exit code is 1 if a gateway refuses a change, is 10 s behind, or is silent for 15 s.
 
 A gateway apart has no access to the state. It gets the records of its tenants as signed bundles.
 
@@ -43,12 +43,13 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
             *(name, one["status"], one["mode"]),
             "-" if one["generation"] is None else str(one["generation"]),
             *((one["version"] or "-")[:12], one["release"]),
+            f"{duration(one.get('last_seen_seconds', 0))} ago",
         )
         for name, one in gateways.items()
     ]
     if rows:
         yield f"the state is at generation {found['generation']}"
-    heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE")
+    heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE", "SEEN")
     yield from listing(heads, rows, "no gateway with a shared state reports", len(rows))
     for name in found["unheard"]:
         yield f"{name} is registered to stand apart, and does not report"

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
-from smartgw.cli import CommandError, known
+from smartgw.cli import CommandError, installation, known
 from smartgw.cli.endpoint import (
     GATEWAY,
     WHERE,
@@ -26,8 +26,8 @@ from smartgw_hosts.registry.records import HostState
 
 HELP = "show the hosts, their states and why"
 EXAMPLES = f"""\
-Each gateway has its own view of the hosts; with several gateways all are asked. With HOST one host
-is shown with all that is known of it.
+Shows the hosts of all clusters, as one gateway of each cluster sees them. With HOST, shows all
+details of that host.
 
 {WHERE}
 examples:
@@ -51,7 +51,7 @@ ARGUMENTS = (
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways = endpoints(args)
+    gateways, missing = installation.everywhere(endpoints(args))
     found = ask_each(gateways, lambda gateway: {"hosts": _of(gateway, args)})
     told = [gateway for gateway in found if "error" not in gateway]
     if args.json:
@@ -61,7 +61,8 @@ def run(args: argparse.Namespace) -> int:
             if len(found) > 1 and (gateway["hosts"] or args.host is None):
                 show([gateway["endpoint"]] if gateway is told[0] else ["", gateway["endpoint"]])
             show(_lines(gateway["hosts"], args))
-    code = name_silent("hosts", found)
+    installation.warn_of_missing("hosts", missing)
+    code = name_silent("hosts", found) or int(bool(missing))
     if args.host is None or not told or any(gateway["hosts"] for gateway in told):
         return code
     if code:

@@ -1,4 +1,4 @@
-"""Formats output in 80 columns and escapes control characters (12.4)."""
+"""Formats output to the width of the terminal, and escapes control characters (12.4)."""
 
 import json
 import os
@@ -10,7 +10,8 @@ from itertools import zip_longest
 from typing import TextIO
 
 WIDTH = 80
-"""Columns of all output, except at a terminal that has more."""
+"""Columns of the output to a pipe or file."""
+MIN_WIDTH = 20
 MAX_ROWS = 200
 _BETWEEN = "  "
 _KEPT = 12
@@ -25,9 +26,11 @@ _GLUE = "\0"
 def width(file: TextIO | None = None) -> int:
     """Return the number of columns for a line of a file, by default stdout."""
     try:
-        return max(WIDTH, os.get_terminal_size((file or sys.stdout).fileno()).columns)
+        columns = os.get_terminal_size((file or sys.stdout).fileno()).columns
     except (OSError, ValueError):
         return WIDTH
+    # A terminal would break longer lines in the middle of a word. One without a size reports 0.
+    return max(MIN_WIDTH, columns) if columns else WIDTH
 
 
 def clean(text: str) -> str:
@@ -67,8 +70,9 @@ def report(lines: Iterable[str], file: TextIO) -> None:
     """Print errors. Lines are wrapped at a terminal, between clauses if possible."""
     for line in map(clean, lines):
         if file.isatty():
-            clauses = packed("", line.split("; "), "; ", WIDTH)
-            print("\n".join(part for each in clauses for part in folded(each, WIDTH)), file=file)
+            columns = min(WIDTH, width(file))
+            clauses = packed("", line.split("; "), "; ", columns)
+            print("\n".join(part for each in clauses for part in folded(each, columns)), file=file)
         else:
             print(line, file=file)
 
@@ -76,14 +80,24 @@ def report(lines: Iterable[str], file: TextIO) -> None:
 def folded(line: str, columns: int) -> list[str]:
     """Wrap a line to this number of columns, with indented continuation lines.
 
-    Long words stay whole, because they may be values to copy.
+    Timestamps and long words stay whole, because they may be values to copy.
     """
     if len(line) <= columns:
         return [line]
-    indent = " " * (len(line) - len(line.lstrip()) + 4)
-    return textwrap.wrap(
-        line, columns, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
+    text = line.lstrip()
+    margin = len(line) - len(text)
+    longest = _longest_word([text])
+    # Indentation gives way to a word that would otherwise run over the edge.
+    room = max(0, columns - longest) if longest <= columns else columns
+    lines = textwrap.wrap(
+        _glued(text),
+        columns,
+        initial_indent=" " * min(margin, room),
+        subsequent_indent=" " * min(margin + 4, room),
+        break_on_hyphens=False,
+        break_long_words=False,
     )
+    return [each.replace(_GLUE, " ") for each in lines]
 
 
 def beside(head: str, text: str, columns: int | None = None) -> list[str]:

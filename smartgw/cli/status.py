@@ -1,4 +1,4 @@
-"""`smartgw status`: shows what is wrong, then a line for each cluster (contract 17.22)."""
+"""`smartgw status`: shows what is wrong, then every cluster and gateway (contract 17.22)."""
 
 import argparse
 import json
@@ -7,22 +7,20 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from operator import itemgetter
 from typing import Any
 
 from smartgw.cli import endpoint as gateways
-from smartgw.cli import layout
+from smartgw.cli import installation, layout
 from smartgw.cli.endpoint import WHERE, ApiEndpoint, Unreachable
 from smartgw.cli.layout import clean, duration, plural
 from smartgw.cli.parser import argument
-from smartgw.problems.problem import Severity, one_of_all, urgency
+from smartgw.problems.problem import Severity, same_problems, urgency
 
-HELP = "show what is wrong and what to do, then a line for each cluster"
+HELP = "show what is wrong and what to do, then every cluster and gateway"
 
 WATCH_INTERVAL = 2.0
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
-CLUSTER_HEADS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 
 EXAMPLES = WHERE
 ARGUMENTS = (
@@ -47,7 +45,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
-    def asked(endpoint: ApiEndpoint) -> dict[str, Any]:
+    def details(endpoint: ApiEndpoint) -> dict[str, Any]:
         status = ask(endpoint)
         pages = gateways.pages([endpoint], "/api/v3/hosts")
         most = None if args.json else int(args.hosts)
@@ -55,32 +53,51 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         problems = gateways.done(gateways.ask(endpoint, "GET", "/api/v3/problems"))["problems"]
         return {"status": status, "hosts": hosts, "problems": problems}
 
-    found = gateways.ask_each(endpoints, asked)
+    found = gateways.ask_each(
+        endpoints, lambda one: {**details(one), "installation": installation.read(one)}
+    )
+    answered = [
+        (endpoint, gateway.pop("installation"))
+        for endpoint, gateway in zip(endpoints, found, strict=True)
+        if "error" not in gateway
+    ]
+    overview = installation.merge([overview for _, overview in answered])
+    if args.gateways or args.hosts or args.apps or args.json:
+        relayed, _ = installation.others(answered, every_gateway=args.gateways)
+        found += gateways.ask_each(relayed, details)
     if args.json:
-        print(json.dumps({"gateways": found}), flush=True)
+        print(json.dumps({"gateways": found, "installation": overview}), flush=True)
     else:
         told = [gateway for gateway in found if "error" not in gateway]
         silent = len(found) - len(told)
         if args.watch and sys.stdout.isatty():
             # Those that do not answer are named below, in up to two lines each.
-            layout.redraw(_lines(told, silent, args), 2 * silent)
+            layout.redraw(_lines(told, overview, silent, args), 2 * silent)
         else:
-            layout.show(_lines(told, silent, args))
+            layout.show(_lines(told, overview, silent, args))
         sys.stdout.flush()
     return gateways.name_silent("status", found)
 
 
 def _lines(
-    told: Sequence[Mapping[str, Any]], silent: int, args: argparse.Namespace
+    told: Sequence[Mapping[str, Any]],
+    overview: installation.Overview,
+    silent: int,
+    args: argparse.Namespace,
 ) -> Iterator[str]:
     """Yield the lines about the gateways that have answered. `silent` others have not."""
     if told:
         problems = [gateway["problems"] for gateway in told]
-        if silent and not present_problems(problems):
+        present = present_problems(problems)
+        warnings = list(islice(installation.warnings(overview), MAX_PROBLEMS))
+        if silent and not present:
             yield "Not all gateways answer. The others report no problem yet."
-        else:
+        elif present or not warnings:
             yield from problems_list(problems)
-        yield from ("", *clusters_table(told))
+        yield from warnings
+        clusters = installation.clusters_rows(overview, present)
+        yield from ("", *layout.table([installation.CLUSTER_HEADS, *clusters]))
+        yield from ("", *installation.gateways_table(overview))
         if nats := list(nats_lines(told[0]["status"])):
             yield from ("", *nats)
     for gateway in told:
@@ -111,11 +128,13 @@ def ask(endpoint: ApiEndpoint) -> dict[str, Any]:
 
 def present_problems(told: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
     """Return the problems that several gateways list, each once, the most urgent first."""
-    present: dict[tuple[str, str, str], Mapping[str, Any]] = {}
-    for problem in (one for problems in told for one in problems if one["resolved_at"] is None):
-        subject = problem["subject"]["kind"], problem["subject"]["name"]
-        present.setdefault(one_of_all(problem["id"], *subject, problem["message"]), problem)
-    return sorted(present.values(), key=_urgency)
+    present = (one for problems in told for one in problems if one["resolved_at"] is None)
+    return sorted((same[0] for same in same_problems(present, _identity)), key=_urgency)
+
+
+def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:
+    subject = problem["subject"]
+    return problem["id"], subject["kind"], subject["name"], problem["message"]
 
 
 def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
@@ -130,8 +149,13 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
         yield "Nothing is wrong."
         return
     columns = layout.width()
+    counts = Counter(problem["id"] for problem in ordered)
     for problem in ordered[:MAX_PROBLEMS]:
-        yield from layout.beside(f"{problem['severity']:<9} ", clean(problem["message"]), columns)
+        message = problem["message"]
+        if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
+            # Most messages do not name their gateway, and would look like duplicates.
+            message = f"{problem['subject']['name']}: {message}"
+        yield from layout.beside(f"{problem['severity']:<9} ", clean(message), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
         more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
         effect = f"{since}{more} {clean(problem['effect'])}"
@@ -148,46 +172,6 @@ def _next(text: str, columns: int) -> Sequence[str]:
     if not colon or len(text) <= columns - 16:
         return (f"Next: {text}",)
     return f"Next: {before}:", f"  {command}"
-
-
-def clusters_table(told: Sequence[Mapping[str, Any]]) -> Iterable[str]:
-    """Yield a line for each cluster. `told` are the gateways that have answered."""
-    yield from layout.table([CLUSTER_HEADS, *clusters_rows(told)])
-
-
-def clusters_rows(told: Sequence[Mapping[str, Any]]) -> Iterable[tuple[str, ...]]:
-    """Yield the cells about each cluster, below CLUSTER_HEADS."""
-    states: dict[str, str] = {}
-    asked: dict[str, list[Mapping[str, Any]]] = {}
-    for gateway in told:
-        status = gateway["status"]
-        for cluster in status.get("peers", {}).get("clusters", ()):
-            states.setdefault(cluster["id"], cluster["state"])
-        asked.setdefault(status["gateway"]["cluster"], []).append(status)
-    for problem in (one for gateway in told for one in gateway["problems"]):
-        if problem["id"] == "cluster_unreachable" and problem["resolved_at"] is None:
-            states[problem["subject"]["name"]] = "unreachable"
-    for cluster in dict.fromkeys((*states, *asked)):
-        state = states.get(cluster, "alone")
-        yield cluster, state, *_figures(asked.get(cluster, ()))
-
-
-def _figures(statuses: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str, str]:
-    """Return the cells about a cluster whose gateways have answered so."""
-    if not statuses:
-        return "not asked", "-", "-", "-", "-"
-    ready = sum(status["readiness"]["ready"] for status in statuses)
-    # Each gateway has its own view of the same hosts.
-    hosts = max((status["hosts"] for status in statuses), key=itemgetter("total"))
-    healthy = hosts["by_state"].get("healthy", 0)
-    traffic = [status.get("traffic", {}) for status in statuses]
-    return (
-        f"{ready} of {len(statuses)} ready",
-        f"{healthy} of {hosts['total']} healthy",
-        str(max(status["apps"]["total"] for status in statuses)),
-        f"{sum(one.get('requests', 0) for one in traffic):,}",
-        f"{sum(one.get('by_status', {}).get('5xx', 0) for one in traffic):,}",
-    )
 
 
 def _of(status: Mapping[str, Any]) -> Iterable[str]:

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from smartgw.cli import CommandError
 from smartgw.cli.endpoint import ApiEndpoint, ask, ask_each, done
+from smartgw.cli.installation import CLUSTER_HEADS, clusters_rows, merge
 from smartgw.cli.layout import clean, duration
-from smartgw.cli.status import CLUSTER_HEADS, clusters_rows, present_problems
+from smartgw.cli.status import present_problems
 
 MOST = 1000
 """Of one list, as the API gives them at once."""
@@ -201,7 +202,8 @@ def _app(app_id: str, cluster: str, hosts: Mapping[str, int], known: Mapping[str
 
 
 def _clusters(told: Sequence[Answers]) -> Iterator[ViewRow]:
-    for cells in clusters_rows(told):
+    overview = merge([one["installation"] for one in _with(told, "installation")])
+    for cells in clusters_rows(overview, present_problems(one["problems"] for one in told)):
         cluster, state, gateways, *_ = cells
         wrong = state not in ("active", "alone")
         text = f"{cluster} is {state}; its gateways: {gateways}"
@@ -279,7 +281,7 @@ VIEWS: Final = (
     View("Now", ("SEVERITY", "FOR", "PROBLEM"), "", _problems),
     APPS,
     HOSTS,
-    View("Clusters", CLUSTER_HEADS, "", _clusters),
+    View("Clusters", CLUSTER_HEADS, "installation", _clusters),
     DOMAINS,
     CERTIFICATES,
     EVENTS,

@@ -192,7 +192,7 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.GATEWAY_SILENT: _Text(
         WARNING,
         "{gateway} of {cluster} has not reported for {seconds} s.",
-        "Its clients may get no answer.",
+        "Its clients may get no answer.{left}",
         "On its machine: systemctl status 'smartgw@*'",
     ),
     ProblemId.HOST_DUPLICATE: _Text(

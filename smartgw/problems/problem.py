@@ -1,10 +1,12 @@
 """The values of this package: a fault that a part reports, and the problem that operators read."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeVar
+
+T = TypeVar("T")
 
 MAX_PROBLEMS: Final = 200
 """Problems that a gateway follows at once."""
@@ -117,12 +119,27 @@ def urgency(severity: Severity, requests: int, kind: str) -> tuple[int, int, boo
     return severity.rank, -requests, kind not in _OF_ALL_APPS
 
 
-def one_of_all(kind: str, subject_kind: str, name: str, message: str) -> tuple[str, str, str]:
-    """Return what makes the reports of several gateways one problem.
+def same_problems(
+    reports: Iterable[T], identify: Callable[[T], tuple[str, str, str, str]]
+) -> list[list[T]]:
+    """Group the reports of several gateways by the problem that they describe.
 
-    Gateways that say the same of themselves have one cause, such as a file that all of them read.
+    Reports with the same id and subject are one problem, even if the numbers in their messages
+    differ. So are the same messages about different gateways, which have one cause, such as a file
+    that all of them read.
+
+    Args:
+        identify: returns a report's id, the kind and name of its subject, and its message.
     """
-    return kind, subject_kind, message if subject_kind == SubjectKind.GATEWAY else name
+    by_subject: dict[tuple[str, str, str], list[T]] = {}
+    for report in reports:
+        by_subject.setdefault(identify(report)[:3], []).append(report)
+    groups: dict[tuple[str, str, str], list[T]] = {}
+    for same in by_subject.values():
+        problem_id, kind, name, message = identify(same[0])
+        key = problem_id, kind, message if kind == SubjectKind.GATEWAY else name
+        groups.setdefault(key, []).extend(same)
+    return list(groups.values())
 
 
 @dataclass(frozen=True, slots=True, order=True)

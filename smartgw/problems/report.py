@@ -1,8 +1,9 @@
 """The report of a gateway to all others, so that each can show the problems of all (17.5).
 
-A gateway reports each new problem at once, and everything every ten seconds.
+A gateway reports each new problem at once, and everything every five seconds.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final
@@ -17,7 +18,7 @@ from smartgw.problems.problem import (
     Severity,
     Subject,
     SubjectKind,
-    one_of_all,
+    same_problems,
     urgency,
 )
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
@@ -27,7 +28,12 @@ REPORTS: Final = "smartgw.*.gateway.*.report"
 """The subjects of all reports on the bus."""
 CONTEXT: Final = b"smartgw/report/v1"
 REPORT_SECONDS: Final = 10.0
+HEARTBEAT_SECONDS: Final = 5.0
+"""Seconds between two reports over NATS. Remote gateways report every `REPORT_SECONDS`."""
+MISSING: Final = 15.0
+"""Seconds without a report after which a gateway on NATS is shown as silent."""
 SILENT: Final = 60.0
+"""Seconds without a report after which changes and rollouts no longer wait for a gateway."""
 PLACES_SECONDS: Final = 25.0
 """Time for which hosts keep tunnels to a gateway after its last report (13.6)."""
 OUTDATED: Final = 9.0
@@ -181,6 +187,7 @@ class GatewayReport(Reported):
         drained: it takes no requests, so it counts in no rollout.
         nonce: that of its last probe (16.18).
         tenants: those of a gateway apart. Any other has none.
+        answers_queries: other gateways can query it over NATS (17.37).
     """
 
     gateway: Name
@@ -204,6 +211,7 @@ class GatewayReport(Reported):
     drained: bool = False
     nonce: Name = ""
     tenants: tuple[Name, ...] = ()
+    answers_queries: bool = False
 
     @property
     def name(self) -> str:
@@ -314,11 +322,26 @@ class _Heard:
     outdated: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Presence:
+    """The last report of another gateway.
+
+    Attributes:
+        seconds: the age of the report.
+        silent: further reports should have arrived since.
+    """
+
+    report: GatewayReport
+    seconds: float
+    silent: bool
+
+
 class ReportBook:
     """The last report of each other gateway. Times are monotonic."""
 
     def __init__(self) -> None:
         self._heard: dict[tuple[str, str], _Heard] = {}
+        self._stopped: dict[tuple[str, str], tuple[GatewayReport, float]] = {}
 
     def take(self, report: GatewayReport, now: float, revision: int | None = None) -> bool:
         """Keep a report in place of the last one. Forget a gateway that ends in order.
@@ -330,8 +353,13 @@ class ReportBook:
         key = report.cluster, report.gateway
         before = self._heard.get(key)
         fresh = before is None or before.report.places != report.places
+        self._stopped.pop(key, None)
         if report.leaving:
             self._heard.pop(key, None)
+            if not report.tenants:
+                self._stopped[key] = report.model_copy(update={"problems": ()}), now
+            if len(self._stopped) > MAX_GATEWAYS:
+                del self._stopped[next(iter(self._stopped))]
         elif before is None:
             if self._has_room(report):
                 self._heard[key] = _Heard(report, now, revision or 0, now)
@@ -356,6 +384,18 @@ class ReportBook:
     def last(self, now: float) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway, and whether it is up to date."""
         return ((one.report, now - one.at < SILENT) for one in self._heard.values())
+
+    def presence(self, now: float, listening: float) -> Iterator[Presence]:
+        """Yield all other gateways, including those that shut down within the last hour.
+
+        `listening`: since when NATS is connected. No report could arrive before that.
+        """
+        for one in self._heard.values():
+            limit = SILENT if one.report.tenants else MISSING
+            yield Presence(one.report, now - one.at, now - max(one.at, listening) >= limit)
+        for report, at in self._stopped.values():
+            if now - at < FORGOTTEN:
+                yield Presence(report, now - at, silent=False)
 
     def dialled(self, cluster: str, now: float) -> Iterator[GatewayReport]:
         """Yield the reports of a cluster's gateways that need tunnels."""
@@ -392,18 +432,39 @@ class ReportBook:
                 }
                 yield PartFault(ProblemId.GATEWAY_OUTDATED, facts, gateway_subject(*key))
 
-    def silent(self, now: float, listening: float) -> Iterator[PartFault]:
+    def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[PartFault]:
         """Yield a fault for each gateway without a report.
 
         `listening`: since when the bus is connected. Before that, nothing could be heard.
+        `own_cluster`: that of this gateway, which is not in the book.
         """
         for key, one in list(self._heard.items()):
             if now - one.at >= FORGOTTEN:
                 del self._heard[key]
-            elif now - max(one.at, listening) >= SILENT:
-                cluster, gateway = key
-                facts = {"gateway": gateway, "cluster": cluster, "seconds": round(now - one.at)}
-                yield PartFault(ProblemId.GATEWAY_SILENT, facts, gateway_subject(*key))
+        running = [one for one in self.presence(now, listening) if not one.report.leaving]
+        serving = Counter(
+            one.report.cluster
+            for one in running
+            if not (one.silent or one.report.drained or one.report.tenants)
+        )
+        serving[own_cluster] += 1
+        for missing in (one for one in running if one.silent):
+            report = missing.report
+            facts = {
+                "gateway": report.gateway,
+                "cluster": report.cluster,
+                "seconds": round(missing.seconds),
+                "left": "" if report.tenants else _left(report.cluster, serving[report.cluster]),
+            }
+            subject = gateway_subject(report.cluster, report.gateway)
+            yield PartFault(ProblemId.GATEWAY_SILENT, facts, subject)
+
+
+def _left(cluster: str, gateways: int) -> str:
+    """Return a sentence about the redundancy of a cluster with so many working gateways."""
+    if gateways == 1:
+        return f" Cluster {cluster} has one gateway left, and no redundancy."
+    return f" Cluster {cluster} has {gateways or 'no'} gateways left."
 
 
 def gateway_subject(cluster: str, gateway: str) -> Subject:
@@ -425,17 +486,17 @@ def merged(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     What has ended stands at the end. The most urgent report of a problem counts: an app may be down
     for the clients of one cluster only.
     """
-    found: dict[tuple[str, str, str], list[tuple[str, ReportedProblem]]] = {}
-    for report in reports:
-        for problem in report.problems:
-            key = one_of_all(problem.id, problem.kind, problem.name, problem.message)
-            found.setdefault(key, []).append((f"{report.cluster}/{report.gateway}", problem))
+    reported = ((report.name, problem) for report in reports for problem in report.problems)
     shared = []
-    for told in found.values():
+    for told in same_problems(reported, lambda one: _identity(one[1])):
         present = [one for one in told if one[1].ended is None] or told
         first = min((one for _, one in present), key=lambda one: (one.severity.rank, one.since))
         shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in present))))
     return sorted(shared, key=_order)
+
+
+def _identity(problem: ReportedProblem) -> tuple[str, str, str, str]:
+    return problem.id, problem.kind, problem.name, problem.message
 
 
 def _order(shared: SharedProblem) -> tuple[bool, tuple[int, int, bool], float]:

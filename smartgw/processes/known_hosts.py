@@ -31,6 +31,7 @@ class KnownHosts:
         route: Callable[[Sequence[HostRecord], Sequence[HostUpdate], Sequence[str]], None],
     ) -> None:
         self.drained: set[str] = set()
+        self._shared_drains: set[str] = set()
         self.discovery: Discovery | None = None
         self._state, self._pool, self._dialled = state, state.pool, dialled
         self._update, self._route = update, route
@@ -59,14 +60,30 @@ class KnownHosts:
             self.discovery.suspect(host_id)
 
     def drain(self, host_id: str, *, undo: bool) -> bool:
-        """Drain a host, or undo that. Return False if it is unknown."""
-        tunnelled = self._dialled.record(host_id)
-        record = tunnelled or self._pool.record(host_id)
-        if record is None:
+        """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
+        if (self._dialled.record(host_id) or self._pool.record(host_id)) is None:
             return False
         (self.drained.discard if undo else self.drained.add)(host_id)
-        (self.announced if tunnelled is None else self.dialled)([record], [])
+        self._reroute(host_id)
         return True
+
+    def follow_drains(self, host_ids: set[str]) -> None:
+        """Apply the drains of the shared state, which also hold for hosts that join later."""
+        before = self._shared_drains
+        self._shared_drains = host_ids
+        self.drained -= before - host_ids
+        self.drained |= host_ids - before
+        for host_id in before ^ host_ids:
+            self._reroute(host_id)
+
+    def _reroute(self, host_id: str) -> None:
+        if (record := self._dialled.record(host_id)) is not None:
+            self.dialled([record], [])
+        elif (record := self._pool.record(host_id)) is not None:
+            self.announced([record], [])
+
+    def _forget_drains(self, removed: Sequence[str]) -> None:
+        self.drained.difference_update(one for one in removed if one not in self._shared_drains)
 
     def announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changed and removed hosts of the bus."""
@@ -75,7 +92,7 @@ class KnownHosts:
             updates = [one for one in updates if dialled.yields(one)]
             removed = [host_id for host_id in removed if host_id not in dialled]
         self._route(updates, [*map(self._update, updates)], removed)
-        self.drained.difference_update(removed)
+        self._forget_drains(removed)
         self._state.changed(updates)
 
     def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
@@ -83,7 +100,7 @@ class KnownHosts:
         # What they call their address is that of a gateway.
         told = [replace(self._update(one), address=TUNNEL, resolved=()) for one in updates]
         self._route([replace(one, address="") for one in updates], told, removed)
-        self.drained.difference_update(removed)
+        self._forget_drains(removed)
         if announced := [one for one in map(self._pool.record, removed) if one is not None]:
             self.announced(announced, [])
 

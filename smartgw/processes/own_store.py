@@ -181,7 +181,8 @@ class CounterStore:
         self._rejected = Rising()
         # No part of a server's URL is secret: a password has a file of its own.
         servers = (server.partition("://")[2] for server in settings.store.servers)
-        self._where = ", ".join(servers) or "the gateway's own Valkey"
+        self._servers = ", ".join(servers)
+        self._where = self._servers or "the gateway's own Valkey"
 
     async def start(self) -> None:
         """Start a Valkey if several workers need one and no store is configured."""
@@ -239,6 +240,7 @@ class CounterStore:
         """Return the section of the status."""
         return {
             "kind": self._kind,
+            "servers": self._servers,
             "pid": None if self._own is None else self._own.pid,
             "away": counters.store_away,
             "checks": counters.store_checks,

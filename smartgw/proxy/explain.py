@@ -19,6 +19,7 @@ from smartgw.routing import cors
 from smartgw.routing.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
+from smartgw.rules.in_words import match_text
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
 from smartgw_hosts.http.heads import Bounds, MessageRefused, parse_request
@@ -28,6 +29,8 @@ from smartgw_hosts.protocol.challenge import Proof
 if TYPE_CHECKING:
     from smartgw.proxy.proxy import Proxy
     from smartgw.rules.routed import Routed
+
+MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
@@ -173,6 +176,8 @@ class Explanation:
         reason = filters.choose(exchange)
         if reason is not None:
             self._refuse("route", reason, exchange.detail)
+            if reason in (Reason.NO_ROUTE, Reason.NO_METHOD):
+                self._list_routes(vhost)
             return
         refusal = filters.callers.foresee(exchange, self._question.key)
         if refusal is not None:
@@ -252,6 +257,15 @@ class Explanation:
         assert exchange.routed.deployed is not None
         self._say("model", f"{model}, for example: {exchange.routed.deployed.deployment_id}")
         return True
+
+    def _list_routes(self, vhost: VirtualHost) -> None:
+        """Report the routes that the app has, in the order in which they are tried."""
+        rows = () if vhost.policy.rules is None else vhost.policy.rules.rows
+        for row in rows[:MAX_ROUTES]:
+            self._say("has route", f"{row.route.name}: {match_text(row)[:200]}")
+        if len(rows) > MAX_ROUTES:
+            more = len(rows) - MAX_ROUTES
+            self._say("has route", f"and {more:,} more matches: smartgw rules {vhost.app_id}")
 
     def _route(self, routed: "Routed") -> None:
         """Report the route, and the plugins in the order in which the request meets them."""

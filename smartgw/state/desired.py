@@ -22,6 +22,7 @@ from smartgw.routing.persistent_map import MapBuilder, PersistentMap
 from smartgw.routing.policy import UNREADABLE_POLICY, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key, prober_key
+from smartgw.state.drain_records import DRAINS, HostDrain
 from smartgw.state.records import (
     App,
     Record,
@@ -118,6 +119,7 @@ class StateDifference:
         probers: keys of the changed records of gateways that check domains.
         keys: ids of changed API keys.
         rollouts: a rollout has changed.
+        drains: a host was drained, or is back in use.
         written: the keys that each change wrote, by its last revision. 0: the change is unknown.
     """
 
@@ -128,6 +130,7 @@ class StateDifference:
     keys: frozenset[str] = frozenset()
     probers: frozenset[str] = field(default=frozenset(), kw_only=True)
     rollouts: bool = field(default=False, kw_only=True)
+    drains: bool = field(default=False, kw_only=True)
     written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
 
     @property
@@ -156,7 +159,7 @@ class StateDifference:
 
     def __bool__(self) -> bool:
         named = self.apps or self.zones or self.domains or self.probers or self.keys
-        return bool(named or self.enrolments or self.rollouts)
+        return bool(named or self.enrolments or self.rollouts or self.drains)
 
 
 def value_of(stored: Stored | Skipped | None) -> bytes | None:
@@ -215,7 +218,8 @@ class Desired:
         rollouts: the id and the number of each piece of a rollout.
         listed: the keys of the few records that writes look for, so that none walks all records.
             These are secrets, rules that may name one, parts of rules, gateways apart,
-            catalogues, enrollment tokens, inventories, and tenants' apps with unproven hostnames.
+            catalogues, enrollment tokens, inventories, drains, and tenants' apps with unproven
+            hostnames.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -429,6 +433,11 @@ class Desired:
             if isinstance(stored, Stored) and isinstance(stored.record, kind):
                 yield stored.record
 
+    def drains(self) -> list[HostDrain]:
+        """Return the drained hosts of all clusters."""
+        records = (self.record(key) for key in self.listed if key.startswith(DRAINS))
+        return [record for record in records if isinstance(record, HostDrain)]
+
     def whole(self) -> StateDifference:
         """Return the difference to an empty state; O(n)."""
         domains = [
@@ -458,6 +467,7 @@ class Desired:
             frozenset(key.key_id for key in self.all_of(ApiKey)),
             probers=frozenset(prober_key(p.cluster, p.gateway) for p in self.all_of(DomainProber)),
             rollouts=bool(self.rollouts),
+            drains=bool(self.drains()),
         )
 
 
@@ -498,6 +508,7 @@ class Draft:
         self._contested = base.contested
         self._apps: set[str] = set()
         self._enrolments = False
+        self._drains = False
         self._zones: set[bytes] = set()
         self._domains: set[str] = set()
         self._probers: set[str] = set()
@@ -590,6 +601,7 @@ class Draft:
             probers=frozenset(self._probers),
             written=self._written,
             rollouts=self._rollouts is not self._base.rollouts,
+            drains=self._drains,
         )
 
     def _below_changed_wildcards(self, desired: Desired) -> Iterator[str]:
@@ -650,6 +662,8 @@ class Draft:
                 self._domains.add(key)
             elif isinstance(record, DomainProber):
                 self._probers.add(key)
+            elif isinstance(record, HostDrain):
+                self._drains = True
             elif isinstance(record, ApiKey):
                 self._keys.add(record.key_id)
             elif isinstance(record, RolloutPiece):
@@ -716,7 +730,7 @@ def _is_listed(record: Record | None) -> bool:
         if record.hostnames and record.belongs_to != DEFAULT_TENANT:
             return True
         return record.terms is not None and record.terms.catalogue is not None
-    return isinstance(record, (Secret, RulesPart, GatewayApart, EnrolmentToken))
+    return isinstance(record, (Secret, RulesPart, GatewayApart, EnrolmentToken, HostDrain))
 
 
 def _read(entry: KeyValueEntry) -> Stored | Skipped:

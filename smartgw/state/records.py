@@ -51,6 +51,7 @@ from smartgw.state.domain_records import (
     prober_members,
     prober_of,
 )
+from smartgw.state.drain_records import DRAINS, HostDrain, read_drain
 from smartgw.state.rule_records import (
     PLATFORM,
     RULE_PARTS,
@@ -143,6 +144,7 @@ class RecordKind(StrEnum):
     TENANTS = TENANTS
     SECRETS = SECRETS
     GATEWAYS = GATEWAYS
+    DRAINS = DRAINS
 
 
 _NOUNS: Final[Mapping[str, str]] = {
@@ -151,6 +153,7 @@ _NOUNS: Final[Mapping[str, str]] = {
     RecordKind.TENANTS: "tenant",
     RecordKind.SECRETS: "secret",
     RecordKind.GATEWAYS: "gateway",
+    RecordKind.DRAINS: "drain of host",
 }
 
 
@@ -244,6 +247,7 @@ Record = (
     | Tenant
     | Secret
     | GatewayApart
+    | HostDrain
 )
 
 
@@ -328,7 +332,7 @@ def key_of(record: Record) -> str:
             return key_key(record.key_id)
         case RolloutPiece():
             return piece_key(record.rollout_id, record.number)
-        case Tenant() | Secret() | GatewayApart():
+        case Tenant() | Secret() | GatewayApart() | HostDrain():
             return record.key
 
 
@@ -457,7 +461,7 @@ def encode(record: Record) -> bytes:
             members = piece_members(record)
         case Tenant():
             members = tenant_members(record)
-        case Secret() | GatewayApart():
+        case Secret() | GatewayApart() | HostDrain():
             members = asdict(record)
     return json.dumps({"v": version, **members}, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -603,6 +607,7 @@ _READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
     RecordKind.TENANTS: read_tenant,
     RecordKind.SECRETS: read_secret,
     RecordKind.GATEWAYS: read_gateway,
+    RecordKind.DRAINS: read_drain,
 }
 FORMS: Final[Mapping[str, int]] = {
     **dict.fromkeys(_READERS, 1),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -56,3 +57,12 @@ def chromium() -> Iterator[Chromium]:
     """A browser; the test is skipped where none is installed."""
     with Chromium() as browser:
         yield browser
+
+
+@pytest.fixture(autouse=True)
+def _no_local_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep commands in the test process from finding the gateways of concurrent tests."""
+    monkeypatch.setattr("smartgw.scratch.folders_in_use", lambda users: [])
+    monkeypatch.setattr(
+        "smartgw.cli.local_gateway.SYSTEM_CONFIG", Path("/nonexistent/smartgw.toml")
+    )

@@ -32,6 +32,7 @@ DOES_IO = {
     *("smartgw.domain_checks.web_file", "smartgw.domain_checks.wiring"),
     *("smartgw.demo", "smartgw.descriptors", "smartgw.exhaustion", "smartgw.gateway_bus"),
     "smartgw.backup",
+    "smartgw.gateway_queries",
     "smartgw.http_client",
     "smartgw.listeners",
     *("smartgw.memory", "smartgw.nameserver"),
@@ -96,6 +97,7 @@ PURE = {
     *("smartgw.routing.names", "smartgw.state.records", "smartgw.state.rule_records"),
     *("smartgw.state.desired", "smartgw.state.durable", "smartgw.state.jetstream"),
     *("smartgw.state.zone_records", "smartgw.state.domain_records"),
+    "smartgw.state.drain_records",
     *("smartgw.processes.messages", "smartgw.processes.reload"),
 }
 

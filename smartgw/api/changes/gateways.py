@@ -1,14 +1,16 @@
 """The API's list of all gateways, with what each has in force (contract 16.4)."""
 
+import time
 from collections.abc import Iterator
 from typing import Any, Literal
 
 from pydantic import Field
 
-from smartgw.api.forms.base import Model
+from smartgw.api.answers import rfc3339
+from smartgw.api.forms.base import Model, Time
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import About, Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.problems.report import GatewayReport
+from smartgw.problems.report import GatewayReport, Presence
 from smartgw.telemetry.metrics import Family, by_label
 
 _VERSION = "5f1d7a84db735b3a1b1d9c2a"
@@ -31,6 +33,8 @@ class ReportingGateway(Model):
     release: str = Field(examples=["1.0.0"], description="The version of its software.")
     mode: str = Field(examples=["live"], description="`starting`, `live` or `last_good`.")
     status: Literal["acked", "pending", "refusing", "silent"] = Field(examples=["acked"])
+    last_seen: Time
+    last_seen_seconds: float = Field(examples=[2.5], description="The age of its last report.")
     degraded: bool = Field(examples=[False], description="Refusing, silent, or 10 s behind.")
     generation: int | None = Field(examples=[42], description="All up to this one is in force.")
     version: str | None = Field(examples=[_VERSION], description="Of the records in force.")
@@ -92,13 +96,15 @@ class GatewaysApi:
 
     def _rows(self) -> list[dict[str, Any]]:
         reports = sorted(self._gateway.watch.sharing(), key=lambda pair: pair[0].name)
-        return [self._row(report, current) for report, current in reports]
+        seen = {one.report.name: one for one in self._gateway.watch.presence()}
+        return [self._row(report, current, seen.get(report.name)) for report, current in reports]
 
-    def _row(self, report: GatewayReport, current: bool) -> dict[str, Any]:
+    def _row(self, report: GatewayReport, current: bool, seen: Presence | None) -> dict[str, Any]:
+        seconds = 0.0 if seen is None else seen.seconds
         (wanted, lift), state = self._position(), report.state
         refused = () if state is None else state.refused
         generation = report.answered(lift) if state is None else state.generation
-        if not current:
+        if not current or (seen is not None and seen.silent):
             status = "silent"
         elif refused:
             status = "refusing"
@@ -114,6 +120,8 @@ class GatewaysApi:
             "release": report.version,
             "mode": report.mode,
             "status": status,
+            "last_seen": rfc3339(time.time() - seconds),
+            "last_seen_seconds": round(seconds, 1),
             "degraded": late or status in ("silent", "refusing"),
             "generation": generation,
             "version": state and state.version,

@@ -358,7 +358,7 @@ async def test_a_change_is_shown_with_what_was_before(visitor: Visitor) -> None:
     path = f"/api/v3/changes/{change['request_id']}"
     _, full = await visitor.ask("GET", path, visitor.operator)
     assert full["changes"][0]["before"] == {"state": "healthy"}
-    assert full["changes"][0]["after"] == {"host": "shop-1", "drained": True}
+    assert full["changes"][0]["after"] == {"host": "shop-1", "cluster": "east", "drained": True}
     assert (await visitor.ask("GET", "/api/v3/changes/x", visitor.operator))[0] == 404
     assert (await visitor.ask("GET", "/api/v3/changes?match=no", visitor.operator))[1]["found"] == 0
 

@@ -229,7 +229,13 @@ async def test_drain_of_a_host(api: Api) -> None:
     api.gateway.all_hosts = [FakeHost("h1")]
     body = '{"host": "h1"}'
     answer = await api.drain(body)
-    assert answer[2] == {"host": "h1", "drained": True}
+    assert answer[2] == {
+        "host": "h1",
+        "cluster": "east",
+        "drained": True,
+        "shared": False,
+        "pending": [],
+    }
     status, _, answered = await api.drain('{"host": "h2"}')
     assert (status, answered["error"]["reason"]) == (404, "unknown_host")
 

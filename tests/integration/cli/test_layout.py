@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.cli.layout import WIDTH, beside, clean, duration, folded, packed, redraw, table
+from smartgw.cli.layout import WIDTH, beside, clean, duration, folded, packed, redraw, show, table
 from tests.support.nursery import Forked, nursery
 from tests.support.programs import SMARTGW
 from tests.support.servers import PATIENCE
@@ -77,7 +77,8 @@ def test_long_lines_are_folded(line: str, columns: int) -> None:
     """
     first, *rest = folded(f"  {line}", columns)
     assert all(len(each) <= columns or " " not in each.strip() for each in (first, *rest))
-    assert all(each.startswith(" " * 6) for each in rest)
+    if all(len(word) + 6 <= columns for word in line.split()):
+        assert all(each.startswith(" " * 6) for each in rest)
     assert "".join([first, *rest]).replace(" ", "") == line.replace(" ", "")
 
 
@@ -103,6 +104,19 @@ def test_what_is_drawn_anew_fits_the_screen(
     assert lines[-1] == "... and 81 more lines; see smartgw top"
     redraw(["all"], 0)
     assert capfd.readouterr().out == "\x1b[2J\x1b[Hall\n"
+
+
+@pytest.mark.parametrize("columns", [24, 30, 40, 61])
+def test_a_narrow_terminal_has_nothing_to_break(
+    columns: int, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """12.4: A terminal breaks a long line at any character, so every line must fit."""
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
+    whole = ("2027-01-31 12:00 UTC", "www.opcorp-store.example", "2027-01-31", "chat-production")
+    show([*table([whole, whole[::-1]]), f"The certificate of {whole[1]} expires {whole[0]}."])
+    lines = capfd.readouterr().out.splitlines()
+    assert max(map(len, lines)) <= columns
+    assert [sum(line.count(text) for line in lines) for text in whole] == [3, 3, 5, 2]
 
 
 def test_nothing_steers_a_terminal() -> None:

@@ -17,7 +17,7 @@ from smartgw.api.audit import Audit
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
 from smartgw.api.gateway import GatewayView
-from smartgw.cli import status
+from smartgw.cli import installation, status
 from smartgw.config.fields import AuthConfig
 from smartgw.problems.judge import judge
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeWatch
@@ -95,12 +95,15 @@ async def test_the_table_shows_what_an_operator_looks_for(
         "          More: docs/runbooks.md#bus_down",
         "",
     ]
-    assert [" ".join(line.split()) for line in lines[6:9]] == [
+    assert [" ".join(line.split()) for line in lines[6:12]] == [
         "CLUSTER STATE GATEWAYS HOSTS APPS REQUESTS 5XX",
         "east alone 1 of 1 ready 1501 of 1502 healthy 1 12 0",
         "",
+        "GATEWAY STATE LAST SEEN RELEASE REDIS",
+        "east/g1 ready now 0.1.0 -",
+        "",
     ]
-    lines = lines[9:]
+    lines = lines[12:]
     assert lines[:8] == [
         "gateway   g1 of cluster east · version 0.1.0 · pid 7",
         "listens   127.0.0.1:8080 · internal 127.0.0.1:9080",
@@ -137,7 +140,8 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(("silent", "begins"), [(0, "Nothing is wrong."), (1, "Not all gateways")])
 def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
     """17.22: the others need some seconds to notice that it is gone."""
-    assert next(status._lines([{"problems": []}], silent, parse())).startswith(begins)
+    lines = status._lines([{"problems": []}], installation.merge([]), silent, parse())
+    assert next(lines).startswith(begins)
 
 
 @pytest.mark.parametrize("endpoint_text", ["127.0.0.1:1", "not:a:port", "[::1", "a b:1"])

@@ -17,13 +17,14 @@ from smartgw.changes.verdicts import GatewayAnswers
 from smartgw.config.fields import AuthConfig, Settings
 from smartgw.config.limits import RatesConfig
 from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.gateway_queries import GatewayQueries
 from smartgw.nameserver import Nameserver
 from smartgw.problems.app_counts import AppCounts
 from smartgw.problems.changes import ChangeLog
 from smartgw.problems.events import EventLog
 from smartgw.problems.history import Course, ProblemHistory
 from smartgw.problems.hosts import HostWatch
-from smartgw.problems.report import GatewayReport, ReportedProblem, SharedProblem
+from smartgw.problems.report import GatewayReport, Presence, ReportedProblem, SharedProblem
 from smartgw.problems.requests import RequestBook
 from smartgw.problems.traffic import TrafficWatch
 from smartgw.proxy.explain import Question
@@ -150,6 +151,9 @@ class FakeWatch:
     traffic: TrafficWatch = field(default_factory=lambda: TrafficWatch(0.0))
     apps: AppCounts = field(default_factory=AppCounts)
     hosts: HostWatch = field(default_factory=lambda: HostWatch("east", EventLog()))
+    connected: bool = True
+    others: list[Presence] = field(default_factory=list)
+    queries: GatewayQueries | None = None
     unreachable: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     usage: UsageLedger = field(default_factory=lambda: UsageLedger(SETTINGS, None))
 
@@ -163,6 +167,9 @@ class FakeWatch:
 
     def problems(self) -> list[SharedProblem]:
         return [SharedProblem(ReportedProblem.of(one), ("east/g1",)) for one in self.courses]
+
+    def presence(self) -> list[Presence]:
+        return self.others
 
     def sharing(self) -> list[tuple[GatewayReport, bool]]:
         return self.gateways()

@@ -12,6 +12,7 @@ from smartgw.problems.judge import judge
 from smartgw.problems.problem import Severity
 from smartgw.problems.report import (
     MAX_BYTES,
+    MISSING,
     SILENT,
     GatewayReport,
     ReportBook,
@@ -149,14 +150,15 @@ def test_a_gateway_that_starts_anew_is_answered_at_once() -> None:
 
 
 def test_a_gateway_falls_silent() -> None:
-    """17.5: after 60 s in which the bus was there; one that ended in order is not missed."""
+    """17.5: after 15 s in which the bus was there; one that ended in order is not missed."""
     book = ReportBook()
     book.take(report(), 0.0)
     book.take(report(gateway="gw-2"), 0.0)
     book.take(report(gateway="gw-2", leaving=True), 1.0)
     assert [current for _, current in book.last(SILENT - 1)] == [True]
-    assert [*book.silent(SILENT - 1, 0.0)] == []
-    assert [*book.silent(SILENT + 1, 30.0)] == []
-    (fault,) = book.silent(SILENT, 0.0)
+    assert [*book.silent(MISSING - 1, 0.0)] == []
+    assert [*book.silent(MISSING + 1, 10.0)] == []
+    (fault,) = book.silent(MISSING, 0.0, "east")
     assert fault.facts["gateway"] == "gw-1"
+    assert "one gateway left" in str(fault.facts["left"])
     assert [current for _, current in book.last(SILENT)] == [False]

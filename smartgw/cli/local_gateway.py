@@ -1,0 +1,104 @@
+"""Finds the internal listener of the gateway on this machine (contract 12.4).
+
+Commands send tokens and secrets to that address, so it comes only from sources that no other
+unprivileged user controls: the environment, files of the current user, and the system's
+configuration file.
+"""
+
+import os
+import socket
+import stat
+import tomllib
+from pathlib import Path
+
+from smartgw import scratch
+from smartgw.cli import CommandError, credentials
+
+CONFIG_VARIABLE = "SMARTGW_CONFIG"
+LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
+SYSTEM_CONFIG = Path("/etc/smartgw/smartgw.toml")
+_MAX_FILE = 1 << 20
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+
+
+def find(default: str, *, exact: bool = False) -> str:
+    """Return the address of the local gateway, or `default` if none is found.
+
+    Any one of several gateways of the same installation will do, unless `exact` is true.
+
+    Raises:
+        CommandError: the choice is ambiguous, or `$SMARTGW_CONFIG` cannot be read.
+    """
+    if address := os.environ.get(LISTEN_VARIABLE):
+        return _connectable(address)
+    if path := os.environ.get(CONFIG_VARIABLE):
+        try:
+            return _configured(Path(path), default)
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "invalid TOML"
+            raise CommandError(
+                f"cannot read listen.internal from ${CONFIG_VARIABLE} ({path}: {reason}); "
+                "name the gateway with --endpoint HOST:PORT"
+            ) from None
+    installations = _running()
+    for address in _of_system(default):
+        installations.setdefault(address, "")
+    if not installations or default in installations:
+        return default
+    if len(installations) > 1 and (exact or len(set(installations.values())) > 1):
+        raise CommandError(
+            "several gateways run on this machine; choose one with --endpoint: "
+            + ", ".join(sorted(installations))
+        )
+    return min(installations)
+
+
+def _running() -> dict[str, str]:
+    """Return the installation of each running gateway of the current user, by its address."""
+    found = {}
+    for folder in scratch.folders_in_use(credentials.own_users()):
+        try:
+            content = credentials.read_own(folder / scratch.ENDPOINT_FILE, _MAX_FILE)
+            address, installation = content.decode().split()
+        except (OSError, ValueError):
+            continue
+        if _is_local(address):
+            found[_connectable(address)] = installation
+    return found
+
+
+def _is_local(address: str) -> bool:
+    """Return False for an address of another network namespace with the same temporary folder."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
+            sock.bind((host, 0))
+    except OSError:
+        return False
+    return True
+
+
+def _of_system(default: str) -> set[str]:
+    """Return the address in the system's configuration file, unless any user could change it."""
+    try:
+        if any(
+            path.stat().st_mode & stat.S_IWOTH for path in (SYSTEM_CONFIG, SYSTEM_CONFIG.parent)
+        ):
+            return set()
+        return {_configured(SYSTEM_CONFIG, default)}
+    except (OSError, ValueError):
+        return set()
+
+
+def _configured(path: Path, default: str) -> str:
+    """Return `listen.internal` of a configuration file. Raises OSError, ValueError."""
+    settings = tomllib.loads(credentials.read_own(path, _MAX_FILE, foreign=True).decode())
+    listen = settings.get("listen")
+    address = listen.get("internal") if isinstance(listen, dict) else None
+    return _connectable(address) if isinstance(address, str) else default
+
+
+def _connectable(address: str) -> str:
+    """Return a listening address with loopback in place of a wildcard."""
+    host, colon, port = address.rpartition(":")
+    return _LOOPBACK.get(host, host) + colon + port

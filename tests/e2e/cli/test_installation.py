@@ -1,0 +1,234 @@
+"""`status`, `hosts`, `explain` and `drain` cover two clusters from any one of three gateways."""
+
+import http.client
+import json
+import tomllib
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.cli import main
+from smartgw.scratch import ENDPOINT_FILE, folders_in_use
+from tests.support.api import issuer
+from tests.support.federation import Federation
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.servers import Valkey, free_port
+
+Run = Callable[..., tuple[int, str]]
+
+
+@dataclass
+class Installation:
+    """Cluster east with two gateways and Redis, and cluster west with one gateway."""
+
+    federation: Federation
+    redis: Valkey
+    east1: Gateway
+    east2: Gateway
+    west: Gateway
+
+
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
+    folder = tmp_path_factory.mktemp("installation")
+    with Valkey() as redis:
+        settings = {**issuer.settings(folder), "east": {"store": {"servers": [redis.url]}}}
+        with Federation(folder, ("east", "west"), settings=settings, jetstream=True) as federation:
+            east2 = federation.start("east")
+            gateways = federation.gateways
+            yield Installation(federation, redis, gateways["east"], east2, gateways["west"])
+
+
+@pytest.fixture
+def run(capsys: pytest.CaptureFixture[str]) -> Run:
+    """Return a function that runs a command at a gateway, with all whitespace made single."""
+
+    def run(gateway: Gateway, *words: str) -> tuple[int, str]:
+        code = main([*words, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
+        return code, " ".join("".join(capsys.readouterr()).split())
+
+    return run
+
+
+def id_of(gateway: Gateway) -> str:
+    return str(tomllib.loads(gateway.config.read_text())["gateway"])
+
+
+def name(gateway: Gateway) -> str:
+    return f"{gateway.cluster.cluster_id}/{id_of(gateway)}"
+
+
+def shows(run: Run, gateway: Gateway, command: str, *texts: str) -> str:
+    """Repeat a command until its output has all texts, and return that output."""
+    output = ""
+
+    def has_texts() -> bool:
+        nonlocal output
+        output = run(gateway, *command.split())[1]
+        return all(text in output for text in texts)
+
+    wait_until(has_texts, what=lambda: f"{texts} in: {output}")
+    return output
+
+
+def get(gateway: Gateway, path: str) -> Any:
+    return json.loads(gateway.internal(f"/api/v3/{path}")[1])
+
+
+def all_ready(run: Run, installation: Installation) -> None:
+    for gateway in (installation.east1, installation.east2, installation.west):
+        shows(run, gateway, "status", "east active 2 of 2 ready", "west active 1 of 1 ready")
+
+
+def test_status_is_complete_at_every_gateway(installation: Installation, run: Run) -> None:
+    """17.37: gateways, hosts and Redis of both clusters."""
+    federation = installation.federation
+    host = federation.host("west", federation.app("west"))
+    redis = f"up (127.0.0.1:{installation.redis.port})"
+    for gateway in (installation.east1, installation.east2, installation.west):
+        shows(
+            run,
+            gateway,
+            "status --hosts",
+            "east active 2 of 2 ready",
+            "west active 1 of 1 ready 1 of 1 healthy",
+            f"{name(installation.east1)} ready now",
+            f"{name(installation.east2)} ready now",
+            f"{name(installation.west)} ready now",
+            f"{host.host_id} healthy",
+            redis,
+        )
+    installation.redis.freeze()
+    try:
+
+        def redis_is_down() -> bool:
+            installation.east1.ask(host.hostname)
+            return "DOWN (127.0.0.1" in run(installation.west, "status")[1]
+
+        wait_until(redis_is_down)
+    finally:
+        installation.redis.thaw()
+
+
+def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, run: Run) -> None:
+    """17.9, 17.37: a host, a URL and a request id of west, seen from east."""
+    federation, east, west = installation.federation, installation.east2, installation.west
+    host = federation.host("west", federation.app("west"))
+    shows(run, east, "hosts", name(west), f"{host.host_id} healthy")
+    shows(run, east, f"hosts {host.host_id}", "state healthy", host.app)
+    shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
+    shows(run, east, f"explain {host.hostname}", "west: served by a host here", host.host_id)
+    refused = installation.east1.ask(federation.hostname(federation.app("east")))
+    assert refused.status == 503
+    shows(run, west, f"explain {refused.one('x-request-id')}", "east: 503 no_upstream")
+
+
+def test_explain_names_the_routes_that_exist(installation: Installation, run: Run) -> None:
+    app = installation.federation.app("east")
+    routes = [
+        {"name": "api", "match": [{"path": "/api"}]},
+        {"name": "v2", "match": [{"path": "/b"}]},
+    ]
+    for path, body in ((app, {}), (f"{app}/rules", {"routes": routes})):
+        assert installation.east1.internal(f"/api/v3/apps/{path}", "PUT", body)[0] in (200, 201)
+    url = f"{Federation.hostname(app)}/missing"
+    shows(run, installation.west, f"explain {url}", "404 no_route", "api: /api", "v2: /b")
+
+
+def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) -> None:
+    """11.1: drained from another cluster, and still drained after a gateway restarts."""
+    federation, east1, east2 = installation.federation, installation.east1, installation.east2
+    host = federation.host("east", federation.app("east"), host_id="host-50")
+    federation.host("west", federation.app("west"), host_id="host-50")
+    drain = "drain --host host-50 --cluster east"
+    shows(run, installation.west, drain, "host host-50 is out of use in cluster east")
+    for gateway in (east1, east2):
+        wait_until(lambda gateway=gateway: gateway.state("host-50") == "drained")  # type: ignore[misc]
+    assert installation.west.state("host-50") == "healthy"
+
+    east2.kill()
+    east2.start()
+    wait_until(lambda: east2.state("host-50") == "drained")
+    assert [gateway.ask(host.hostname).status for gateway in (east1, east2)] == [503, 503]
+    assert not host.upstream.requests
+
+    shows(run, east2, "drain --host host-50 --undo", "back in use in cluster east")
+    for gateway in (east1, east2):
+        wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status == 200)  # type: ignore[misc]
+
+
+@pytest.mark.parametrize("path", ["installation", "hosts?", "status?", "explain?host=a&"])
+def test_tenants_cannot_query_other_gateways(installation: Installation, path: str) -> None:
+    if "?" in path:
+        path += f"gateway={name(installation.west)}"
+    token = issuer.token(tenants=["acme"])
+    connection = http.client.HTTPConnection("127.0.0.1", installation.east1.internal_port)
+    try:
+        connection.request("GET", f"/api/v3/{path}", headers={"Authorization": f"Bearer {token}"})
+        assert connection.getresponse().status == 403
+    finally:
+        connection.close()
+
+
+def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -> None:
+    """17.5, 17.37: frozen, then killed. A gateway that starts afterward learns of it, too."""
+    east1, east2, west = installation.east1, installation.east2, installation.west
+    all_ready(run, installation)
+    east2.freeze()
+    try:
+        redundancy = f"east has lost its gateway redundancy: only {id_of(east1)} is ready"
+        output = shows(run, west, "status", "east active 1 of 2 ready", redundancy)
+        assert "Nothing is wrong" not in output
+    finally:
+        east2.kill()
+
+    def reporters() -> list[list[str]]:
+        problems = get(west, "problems")["problems"]
+        present = (one for one in problems if one["resolved_at"] is None)
+        return [one["gateways"] for one in present if one["subject"]["name"] == name(east2)]
+
+    wait_until(lambda: reporters() == [[name(east1), name(west)]], what=reporters)
+    output = shows(run, west, "status", f"{name(east2)} silent", "one gateway left")
+    assert output.count(f"{id_of(east2)} of east has not reported") == 1
+    rows = {row["gateway"]: row for row in get(east1, "gateways")["gateways"]}
+    assert rows[id_of(east2)]["status"] == "silent"
+    assert rows[id_of(east2)]["last_seen_seconds"] >= 15
+
+    east1.kill()
+    east1.start()
+    shows(run, east1, "status", f"{name(east2)} silent", "east active 1 of 2 ready")
+    east2.start()
+    all_ready(run, installation)
+
+
+def test_commands_find_the_gateway_of_this_machine(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """12.4: no --endpoint, although the internal listener is not at 127.0.0.1."""
+    internal = f"127.0.0.2:{free_port()}"
+
+    def without_other_tests(users: Collection[int]) -> Iterator[Path]:
+        for folder in folders_in_use(users):
+            with suppress(OSError):
+                if (folder / ENDPOINT_FILE).read_text().startswith(f"{internal} "):
+                    yield folder
+
+    monkeypatch.setattr("smartgw.scratch.folders_in_use", without_other_tests)
+    monkeypatch.setattr("smartgw.cli.endpoint.DEFAULT_ENDPOINT", "127.0.0.1:1")
+    monkeypatch.delenv("SMARTGW_ENDPOINT", raising=False)
+    monkeypatch.chdir(tmp_path)
+    cluster = Cluster("solo")
+    gateway = Gateway(cluster, {"listen": {"internal": internal}})
+    try:
+        gateway.spawn()
+        wait_until(lambda: main(["status"]) == 0)
+        assert name(gateway) in capsys.readouterr().out
+    finally:
+        gateway.stop()
+        cluster.stop()

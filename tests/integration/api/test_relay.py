@@ -1,0 +1,83 @@
+"""17.37: queries between two gateways, over an in-memory stand-in for NATS."""
+
+import asyncio
+import secrets
+from pathlib import Path
+
+import pytest
+
+from smartgw.api.api import Api
+from smartgw.cli.endpoint import ApiEndpoint, pages
+from smartgw.gateway_queries import GatewayQueries, GatewayQuery
+from smartgw.problems.report import GatewayReport, Presence
+from tests.support.api.fakes import FakeGateway, FakeHost, api_of
+from tests.support.api.server import serving
+from tests.support.gateway import identity_of
+
+MAX_PAYLOAD = 64 << 10
+
+
+def connect(
+    west: Api, *, signer: str = "east", bucket: str = "smartgw"
+) -> tuple[GatewayQueries, list[int]]:
+    """Return the queries of east/g1, which west/w1 answers, and the sizes of all messages."""
+    sizes: list[int] = []
+    ends: dict[str, GatewayQueries] = {}
+
+    def publish(subject: str, payload: bytes) -> bool:
+        sizes.append(len(payload))
+        ends["west" if ".east." in subject else "east"].receive(subject, payload)
+        return True
+
+    for cluster, gateway, key, state in (
+        ("east", "g1", signer, bucket),
+        ("west", "w1", "west", "smartgw"),
+    ):
+        ends[cluster] = GatewayQueries(
+            cluster=cluster,
+            gateway=gateway,
+            bucket=state,
+            identity=identity_of(key),
+            publish=publish,
+            keys_of=lambda name: [identity_of(name).public_key],
+        )
+    ends["west"].handler = west.relay.answer
+    return ends["east"], sizes
+
+
+async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> None:
+    # Random text does not compress, so that a full page does not fit into a message.
+    hosts = [FakeHost(f"h{n:04d}", detail=secrets.token_hex(150)) for n in range(2000)]
+    gateway = FakeGateway()
+    gateway.watch.queries, sizes = connect(api_of(FakeGateway(all_hosts=hosts))[0])
+    changes = {"cluster": "west", "gateway": "w1", "answers_queries": True}
+    report: GatewayReport = gateway.watch.gateways()[0][0].model_copy(update=changes)
+    gateway.watch.others = [Presence(report, 1.0, silent=False)]
+    api, credentials = api_of(gateway)
+    async with serving(api.internal("localhost")) as address:
+        credentials.operator.write([tmp_path], address)
+        endpoint = ApiEndpoint(address, timeout=60, relay_to="west/w1")
+        found = await asyncio.to_thread(list, pages([endpoint], "/api/v3/hosts"))
+    assert [host["host_id"] for page in found for host in page["hosts"]] == [
+        host.host_id for host in hosts
+    ]
+    assert max(sizes) < MAX_PAYLOAD
+
+
+@pytest.mark.parametrize(
+    ("sender", "operation", "statuses"),
+    [
+        ({}, "list_hosts", [200]),
+        ({}, "drain", [503]),
+        ({"signer": "stranger"}, "list_hosts", []),
+        ({"bucket": "another"}, "list_hosts", []),
+    ],
+)
+async def test_only_signed_reads_of_the_same_installation_are_answered(
+    sender: dict[str, str], operation: str, statuses: list[int]
+) -> None:
+    queries, _ = connect(api_of(FakeGateway())[0], **sender)
+    answers = await queries.send(
+        GatewayQuery(operation=operation), ["west/w1"], 30 if statuses else 0.1
+    )
+    assert [answer.status for answer in answers.values()] == statuses
