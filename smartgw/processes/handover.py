@@ -316,6 +316,8 @@ def _adopted(fds: Sequence[int]) -> list[socket.socket]:
             raise
     for sock in adopted:
         sock.setblocking(False)
+        # Otherwise child processes, such as the built-in Redis, would keep the addresses in use.
+        sock.set_inheritable(False)
     return adopted
 
 

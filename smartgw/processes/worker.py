@@ -32,6 +32,7 @@ def inherited(name: str, fd: int) -> ListeningSocket:
     """Return an inherited listening socket."""
     sock = socket.socket(fileno=fd)
     sock.setblocking(False)
+    sock.set_inheritable(False)  # plugin processes must not keep the address in use
     return ListeningSocket(name, address_of(sock), sock)
 
 

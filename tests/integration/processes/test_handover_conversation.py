@@ -52,6 +52,7 @@ async def test_the_sockets_are_taken(tmp_path: Path) -> None:
             (taken,) = taking.listeners
             assert (taken.name, taken.address) == ("http", "127.0.0.1:80")
             assert taken.socket.getsockname() == listening.getsockname()
+            assert not taken.socket.get_inheritable(), "child processes would hold the address"
             taken.socket.close()
             taking.close()
 
