@@ -11,8 +11,10 @@ from smartgw.domain_checks.watcher import AT_ONCE, MAX_REQUESTED, DomainWatcher
 from smartgw.domains.life import DAY, HOUR, ClaimState
 from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
 from smartgw.problems.judge import judge
+from smartgw.state.desired import Stored
 from smartgw.state.domain_records import DomainClaim, DomainProber, domain_key
-from smartgw.state.records import app_key, key_of, register
+from smartgw.state.durable import AUTHORSHIP, Authorship, authorship
+from smartgw.state.records import Record, app_key, key_of, register
 from tests.support.domains.stores import FollowedStore
 from tests.support.reported_errors import GATEWAY
 from tests.support.servers import PATIENCE
@@ -356,3 +358,26 @@ async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
     assert dns.looks - before == MAX_REQUESTED + 1
     for check in checks:
         check.cancel()
+
+
+async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
+    """16.17: the call that adds the first domain starts the watcher, and may still be running."""
+    world = World("eu")
+    author: asyncio.Future[Authorship | None] = asyncio.get_running_loop().create_future()
+
+    class RecordingStore(FollowedStore):
+        async def write(self, record: Record, expect: int | None = None) -> Stored:
+            if isinstance(record, DomainProber) and not author.done():
+                author.set_result(authorship())
+            return await super().write(record, expect)
+
+    world.store = RecordingStore()
+    watcher = DomainWatcher(world.store, Dns(), "eu", "gw-1", lambda: 1)  # type: ignore[arg-type]
+    world.store.watchers = [watcher]
+    token = AUTHORSHIP.set(Authorship("deploy", "request-1", "eu/gw-1"))
+    try:
+        await world.claim()
+        assert await asyncio.wait_for(author, PATIENCE) is None
+    finally:
+        AUTHORSHIP.reset(token)
+        await watcher.stop()
