@@ -119,10 +119,16 @@ class BucketClient:
 
     async def set_replicas(self, kind: BucketKind, replicas: int) -> None:
         """Change the number of NATS servers that store a bucket, if the bucket exists."""
-        if (response := await self._info(kind)) is not None:
-            await self._call(
-                *jetstream.update_question(self.name(kind), response, num_replicas=replicas)
-            )
+        if (response := await self._info(kind)) is None:
+            return
+        request = jetstream.update_question(self.name(kind), response, num_replicas=replicas)
+        try:
+            await self._call(*request)
+        except BackupError as error:
+            raise BackupError(
+                f"cannot give the bucket {self.name(kind)} {replicas} replicas: {error}. "
+                "If there are fewer NATS servers than replicas, pass a lower --replicas"
+            ) from None
 
     async def put(self, kind: BucketKind, key: str, value: bytes, headers: bytes) -> int:
         """Write a record and return its revision, or 0 if a condition in `headers` failed."""

@@ -148,13 +148,14 @@ async def _restore(
     for kind in pending:
         replicas = args.replicas or max(sources[kind].replicas, settings.state.replicas)
         try:
+            # A gateway may have recreated the bucket with fewer replicas than it had.
+            existing = live[kind]
+            if existing is not None and existing.replicas < replicas:
+                await client.set_replicas(kind, replicas)
             await restore_bucket(client, kind, sources[kind], replicas)
         except BackupError as error:
             raise CommandError(f"{error}. The restore is incomplete; run it again") from None
         say(f"{client.name(kind)}: restored and verified")
-        bucket = await client.info(kind)
-        if bucket is not None and bucket.replicas < replicas:
-            await client.set_replicas(kind, replicas)
     if args.from_gateway and BucketKind.USAGE in pending:
         say("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
     return report

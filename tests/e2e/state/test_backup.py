@@ -264,3 +264,5 @@ def test_the_gateways_user_may_list_every_bucket(
 ) -> None:
     assert site.run("buckets", "--replicas", "1") == 0
     assert capsys.readouterr().out.count("\n") == 4
+    assert site.run("buckets", "--replicas", "3") == 1
+    assert "lower --replicas" in " ".join(capsys.readouterr().err.split())
