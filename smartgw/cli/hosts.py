@@ -62,10 +62,10 @@ def run(args: argparse.Namespace) -> int:
                 show([gateway["endpoint"]] if gateway is told[0] else ["", gateway["endpoint"]])
             show(_lines(gateway["hosts"], args))
     installation.warn_of_missing("hosts", missing)
-    code = name_silent("hosts", found) or int(bool(missing))
+    code = name_silent("hosts", found)
     if args.host is None or not told or any(gateway["hosts"] for gateway in told):
         return code
-    if code:
+    if code or missing:
         # It may well be one of those that do not answer.
         raise CommandError(f"no host {args.host} is known to the gateways that answer")
     names = (name for gateway in gateways for name in known.names([gateway], "unknown_host"))

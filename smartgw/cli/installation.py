@@ -127,6 +127,9 @@ def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], 
 
 
 def _count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool) -> str:
+    if connected and total and not gateways:
+        # They may be down, or use another NATS. `cluster_unreachable` tells these apart.
+        return "no reports"
     ready = sum(one["state"] == "ready" for one in gateways)
     unknown = 0 if connected else total - sum(one["state"] != "unknown" for one in gateways)
     if unknown:
@@ -160,7 +163,7 @@ def warnings(overview: Overview) -> Iterator[str]:
             yield f"No response from {', '.join(down[:5])}{more} in cluster {cluster}."
         if total > 1 and len(ready) == 1:
             yield f"Cluster {cluster} has lost its gateway redundancy: only {ready[0]} is ready."
-        elif total and not ready:
+        elif gateways and not ready:
             yield f"Cluster {cluster} has no ready gateway."
 
 
