@@ -46,7 +46,7 @@ export function drain(host) {
   const undo = host.state === "drained";
   return action(
     `${undo ? "Use" : "Drain"} ${host.host_id}`,
-    undo ? "All gateways send it requests again." : "No gateway sends it new callers until you undo this.",
+    undo ? "All gateways send it requests again." : "It gets no new callers from any gateway until you undo this.",
     `smartgw drain --host ${host.host_id}${undo ? " --undo" : ""}`,
     "POST", "drain", { host: host.host_id, undo },
   );
