@@ -71,7 +71,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     wait_until(lambda: gateway.readiness()["degraded"] == [])
     put(cluster, register(app_id="mail"))
     wait_reason([gateway], mail.hostname, "")
-    assert reason(gateway, "other.example") == "unknown_host"
+    wait_reason([gateway], "other.example", "unknown_host")
 
 
 def _cut(path: Path) -> None:
