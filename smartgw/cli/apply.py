@@ -16,7 +16,8 @@ A folder stands for all .json and .toml files in it. smartgw diff shows what wou
 smartgw rollback undoes it, except for zones, which are stored separately.
 
 Each record remembers the manager that applied it. --prune deletes the records of this manager that
-are no longer in the files. All other records stay as they are.
+are no longer in the files, and needs --manager or `manager` in a file. All other records stay as
+they are.
 
 a file:
   delete = ["rules/blog", "apps/blog"]
@@ -30,7 +31,7 @@ a file:
 examples:
   smartgw apply shop.toml
   smartgw apply platform/ --note "ticket 4711" --wait
-  smartgw apply platform/ --prune
+  smartgw apply platform/ --manager platform --prune
   smartgw apply shop.toml --rollout canary
 """
 

@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import shlex
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,12 +25,13 @@ PRUNING: Final = (
         "--manager",
         metavar="NAME",
         help="the name under which the records are remembered (default: `manager` in the files, "
-        "or else the name of the directory or file)",
+        "or else path:NAME, after the directory or file)",
     ),
     argument(
         "--prune",
         action="store_true",
-        help="delete the manager's records that are no longer in the files",
+        help="delete the manager's records that are no longer in the files; needs --manager, or "
+        "`manager` in the files",
     ),
     argument(
         "--force", action="store_true", help="prune even all or most of the manager's records"
@@ -99,10 +101,10 @@ class ChangeFiles:
         """Send the change with those of `more` that are set. Raises CommandError."""
         document = self._document | {name: value for name, value in more.items() if value}
         default = None if "manager" in document else _default_manager(self._names)
-        if document.get("prune") and not (default or "manager" in document):
-            raise CommandError("--prune needs a manager for this input; add --manager NAME")
+        if document.get("prune") and "manager" not in document:
+            raise CommandError(_manager_required(default))
         answer = _post(gateways, query, document | ({"manager": default} if default else {}))
-        if default and not document.get("prune") and answer.detail("pointer") == "/manager":
+        if default and answer.detail("pointer") == "/manager":
             answer = _post(gateways, query, document)  # the gateway is too old to have managers
         if faults := answer.detail("faults"):
             lines = [
@@ -182,13 +184,28 @@ def pruning(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _default_manager(names: Sequence[str]) -> str | None:
-    """Return the name of the only file or directory, or of the directory that has them all.
+    """Return a manager named after the only path, or after the directory that has all paths.
 
-    Applying one file of a directory by mistake therefore cannot prune the other files' records.
+    Unrelated repositories can share this name, so it never prunes by default. The prefix keeps
+    their records away from a manager that somebody has explicitly given the same name.
     """
     if "-" in names:
         return None
-    return os.path.basename(os.path.commonpath([*map(os.path.abspath, names)])) or None
+    name = os.path.basename(os.path.commonpath([*map(os.path.abspath, names)]))
+    return f"path:{name}" if name else None
+
+
+def _manager_required(default: str | None) -> str:
+    message = (
+        "--prune needs an explicit manager, so that it cannot delete the records of another "
+        'repository. Set manager = "NAME" in one of the files, or pass --manager NAME'
+    )
+    if default is None:
+        return message
+    return (
+        f"{message}. To prune what was applied without a manager from any path with this name, "
+        f"review the records with smartgw diff, and then pass --manager {shlex.quote(default)}"
+    )
 
 
 def _post(gateways: Sequence[ApiEndpoint], query: str, document: object) -> ApiAnswer:

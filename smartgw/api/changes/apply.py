@@ -25,6 +25,7 @@ from smartgw.api.changes.pruning import (
     assignments_for_apply,
     assignments_for_rollback,
     find_orphans,
+    may_have_changed_zones,
     stale_keys,
     takeover_advice,
 )
@@ -69,6 +70,7 @@ from smartgw.state.rule_records import rules_key
 from smartgw.state.zone_records import is_inventory
 
 MAX_BYTES: Final = 8 << 20
+_ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
 _STORED = ResponseSpec(200, "Stored, or the same as before, or a dry run.", AppliedChange)
 _REFUSED = ResponseSpec(409, "It does not fit the state. Nothing of it is stored.", models.Error)
 _AWAY = ResponseSpec(503, "The change cannot be stored now.", models.Error)
@@ -233,13 +235,15 @@ class ApplyApi:
         def resolve(desired: Desired) -> _Planned:
             authorise(call, document, desired, dry_run=body.dry_run)
             _check_since(desired, () if body.force else records)
+            inventories = self._inventories.at(desired)
             assignments = assignments_for_rollback(
-                past, self._inventories.at(desired), partial(sees_record, call, desired)
+                past, inventories, partial(sees_record, call, desired)
             )
             if body.rollout is not None:  # the records stay until the rollout is complete
                 deleted = {key for key, content in document.wanted.items() if content is None}
                 assignments = {key: one for key, one in assignments.items() if key not in deleted}
-            return _Planned(document, assignments)
+            warn = call.sees(None) and may_have_changed_zones(past, inventories)
+            return _Planned(document, assignments, advice=[_ZONES_STAY] if warn else [])
 
         outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
         return await self._answer(
@@ -321,14 +325,14 @@ class ApplyApi:
         elif committed.change and not dry_run:
             await self._audit_managers(call, outcome)
         if zones.changed and not dry_run:
-            advice.append("a rollback does not restore zones; apply their earlier files instead")
+            advice.append(_ZONES_STAY)
         advice += await self._aside.run(call.tenants, self._advice, document)
         if rollout is not None:
             advice += self._rollouts.at_once(committed)
-            if rollout["waves"] == 1 and rollout["strategy"]["strategy"] == "staged":
+            if rollout["waves"] == 1 and rollout["strategy"]["strategy"] != "immediate":
                 advice.append(
-                    "with one gateway, a staged rollout has a single wave, so no request tries the "
-                    "change before it is complete; use the canary strategy instead"
+                    "this rollout has a single wave, so no request tries the change before it is "
+                    "complete; give a wave fewer gateways or callers"
                 )
         changed += zones.changed
         return Reply(

@@ -86,6 +86,16 @@ def assignments_for_rollback(
     }
 
 
+def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories) -> bool:
+    """Return whether zones may have been applied with a past change, which does not list them."""
+    lists = (one for one in past if is_inventory(one.key))
+    keys = {key for one in lists for key in read_inventory(one.before) | read_inventory(one.after)}
+    for manager in {inventories.manager_of(one.key) for one in past}:
+        if manager is not None:
+            keys |= inventories.keys_of(manager)
+    return any(origin_of_key(key) is not None for key in keys)
+
+
 def stale_keys(desired: Desired, inventories: Inventories, manager: Manager) -> Iterator[str]:
     """Yield the keys of missing records to remove from inventories, which keeps those bounded."""
     pinned = {key for _, rollout in under_way(desired) for key in rollout.change}

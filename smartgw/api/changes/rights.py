@@ -31,6 +31,12 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
         if isinstance(app, App)
     }
     document.wanted.update(apps)
+    # Rejecting a move from a foreign app would reveal which app serves the domain.
+    document.sources = {
+        key: app_id
+        for key, app_id in document.sources.items()
+        if call.sees(desired.tenant_of(app_id))
+    }
     for key, content in [*document.wanted.items()]:
         if not (app_id := _app_of(key)):
             call.allow(None)

@@ -23,7 +23,7 @@ from smartgw.problems.events import named
 from smartgw.rollouts.core.machine import ActRefused, RolloutMachine, planned
 from smartgw.rollouts.core.pieces import FIRST
 from smartgw.rollouts.core.progress import RolloutState
-from smartgw.rollouts.core.strategy import Strategy
+from smartgw.rollouts.core.strategy import Strategy, fitted
 from smartgw.rollouts.hearing import Hearing
 from smartgw.rollouts.leader import RolloutEvents, advance
 from smartgw.rollouts.rollout import MAX_KEPT, Rollout, generation_of, rollout_in, rollouts_in
@@ -176,11 +176,12 @@ class RolloutsApi:
                 gateways = [name for name in gateways if name in members]
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
+            chosen = fitted(strategy, gateways)
             made = Rollout(
                 id=rollout_id,
                 created=now,
-                strategy=strategy,
-                progress=planned(rollout_id, strategy, gateways, desired.generation, now),
+                strategy=chosen,
+                progress=planned(rollout_id, chosen, gateways, desired.generation, now),
                 author=call.service.subject,
                 author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
                 request_id=call.request_id,

@@ -109,6 +109,17 @@ class Strategy(RolloutValue):
         return self
 
 
+def fitted(strategy: Strategy, gateways: Collection[str]) -> Strategy:
+    """Return the strategy for a new rollout. With one gateway, `staged` stages its callers.
+
+    Shares of a single gateway would make one wave, which completes before any request has tried it.
+    """
+    if strategy.strategy != "staged" or len(gateways) != 1:
+        return strategy
+    waves = [Wave(gateways=1, callers=10), Wave(gateways=1, callers=50)]
+    return strategy.model_copy(update={"strategy": None, "waves": waves})
+
+
 def shares_by_wave(
     rollout_id: str, strategy: Strategy, gateways: Collection[str]
 ) -> list[dict[str, int]]:

@@ -52,7 +52,7 @@ def run(
 
 def write(name: str, **document: object) -> None:
     path = Path(name)
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(document))
 
 
@@ -75,7 +75,7 @@ def managed(platform: Platform, manager: str, token: str = "") -> list[str]:
 
 def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     """Removing a file removes its records, and no others."""
-    write("site/shop.json", apps={"shop": {}})
+    write("site/shop.json", manager="site", apps={"shop": {}})
     run("apply site")
     platform.done("PUT", "apps/manual", {})
     write("other/blog.json", apps={"blog": {}})
@@ -104,20 +104,35 @@ def test_a_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
     """An empty, unrelated or much smaller input needs --force."""
     write("many/first.json", apps={"many-0": {}})
     write("many/rest.json", apps={f"many-{number}": {} for number in range(1, 12)})
-    run("apply many")
+    run("apply many --manager many")
     write("empty.json")
     write("unrelated.json", apps={"unrelated": {}})
     for name in ("empty.json", "unrelated.json", "many/first.json"):
         assert "--force" in run(f"apply {name} --manager many --prune", code=1)
     run("apply mnay --manager many --prune", code=1)
     assert len(managed(platform, "many")) == 12
-    output = run("apply many/first.json --prune")
+    output = run("apply many/first.json --manager first --prune")
     assert 'takes over from manager "many": apps/many-0' in output
     assert len(managed(platform, "many")) == 11
     run("apply empty.json --manager many --prune --force")
     assert platform.call("GET", "apps/many-1").status == 404
     platform.done("GET", "apps/many-0")
     assert platform.call("POST", "changes", {"prune": True}).status == 400
+
+
+def test_repositories_with_the_same_directory_name_do_not_prune_each_other(
+    platform: Platform, run: Run
+) -> None:
+    """Neither by the default manager, nor by an explicit one that has the directory's name."""
+    write("east/deploy/apps.json", apps={"east": {}})
+    write("west/deploy/apps.json", apps={"west": {}})
+    run("apply east/deploy")
+    assert "? apps/east\n" in run("apply west/deploy")
+    for command in ("diff", "apply"):
+        assert "explicit manager" in run(f"{command} west/deploy --prune --force", code=1)
+    run("apply west/deploy --manager deploy --prune --force")
+    platform.done("GET", "apps/east")
+    assert managed(platform, "path:deploy") == ["apps/east"]
 
 
 def test_a_record_recreated_by_hand_is_not_managed(platform: Platform) -> None:
@@ -177,9 +192,21 @@ def test_rollouts_keep_the_managers(platform: Platform) -> None:
     assert platform.call("POST", "changes", {**early, "rollout": "canary"}).status == 400
 
 
+def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) -> None:
+    apply(platform, apps={"staged": {}})
+    strategy = {"strategy": "staged", "promote_after": 0}
+    rollout = apply(platform, rules={"staged": saying("new")}, rollout=strategy)["rollout"]
+    assert rollout["waves"] == 3
+    path = f"rollouts/{rollout['id']}"
+    platform.done("POST", f"{path}/start")
+    wait_until(lambda: "0 of the 200 requests" in platform.done("GET", path)["why"], 60)
+    platform.done("POST", f"{path}/abort")
+    wait_until(lambda: platform.done("GET", path)["state"] == "rolled_back", 60)
+
+
 def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     """They are created, compared, left alone when unchanged, and pruned."""
-    write("all/keep.json", apps={"kept": {}})
+    write("all/keep.json", manager="all", apps={"kept": {}})
     write(
         "all/more.json",
         tenants={"acme": {"apps": 1}},
@@ -202,7 +229,12 @@ def test_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     assert "acme" in run("apply all", code=1)
     assert b"192.0.2.1" in platform.done("GET", "dns/zones/example.org/file")
     Path("all/over.json").unlink()
-    assert "~ zones/example.org\n" in run("apply all")
+    write("all/keep.json", manager="all", apps={"kept": {"limit": 5}})
+    output = run("apply all")
+    assert "~ zones/example.org\n" in output
+    undone = run("rollback " + re.findall(r"generation (\d+)", output)[0])
+    assert "does not restore zones" in undone
+    write("all/keep.json", manager="all", apps={"kept": {}})
     assert b"192.0.2.2" in platform.done("GET", "dns/zones/example.org/file")
     Path("all/example.org.zone").write_text(ZONE + "bad A nonsense\n")
     assert "more.json:1: zones/example.org: line 5" in run("apply all", code=1)

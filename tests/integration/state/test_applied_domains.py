@@ -50,10 +50,15 @@ async def test_a_domain_moves_and_moves_back(gateways: Gateways) -> None:
 
 
 async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
-    """Neither from another tenant, nor from a suspended app."""
+    """Neither from a suspended app, nor from another tenant, who cannot tell which app has it."""
     writes = await verified(gateways)
-    theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": "old"}}}
-    assert await writes.apply("beta", theft) != OK
+    for guess in ("old", "new", "missing"):
+        theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": guess}}}
+        assert await writes.apply("beta", theft) == OK
+        claim = writes.desired.claim(DOMAIN, "thief")
+        assert claim is not None
+        assert claim.state is ClaimState.PENDING
+        assert writes.serving(DOMAIN) == {"old"}
     await writes.set_state("old", AppState.SUSPENDED)
     move = {"domains": {DOMAIN: {"app": "new", "from": "old"}}}
     assert await writes.apply("acme", move) == "not_allowed"
