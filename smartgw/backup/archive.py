@@ -202,6 +202,8 @@ def _parse(path: Path, file: gzip.GzipFile) -> Backup:
             revision=_count(summary["revision"]),
             replicas=_count(summary["replicas"]),
         )
+        if not all(map(_KINDS[label].is_data, buckets[_KINDS[label]].records)):
+            raise ValueError("marker")  # restoring it would leave the bucket unusable
     expected = checksum.hexdigest()
     if next_document()["sha256"] != expected or file.read(1):
         raise ValueError("checksum")

@@ -69,6 +69,19 @@ def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None
     return bool(plan.overwrite or plan.delete or adds_to_live)
 
 
+def newer_changes(backup: BucketSnapshot, copy: BucketSnapshot) -> int:
+    """Return how many records of a gateway's copy of the state have changed since a backup."""
+    if not copy.records:
+        return 0
+    written = max((entry.time for entry in backup.records.values()), default=0.0)
+    # Revisions start over in a recreated bucket, and a deletion leaves no time behind.
+    is_newer = copy.revision > backup.revision or any(
+        entry.time > written for entry in copy.records.values()
+    )
+    plan = plan_restore(BucketKind.STATE, backup.records, copy.records)
+    return len(plan.add) + len(plan.overwrite) + len(plan.delete) if is_newer else 0
+
+
 async def restore_bucket(
     client: BucketClient, kind: BucketKind, snapshot: BucketSnapshot, replicas: int
 ) -> None:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from smartgw.cli import CommandError
 from smartgw.cli.backup import CONFIG, JSON, load_settings, local_keys, with_nats
 from smartgw.cli.parser import argument
-from smartgw.state.buckets import DURABLE, BucketKind
+from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
-    from smartgw.backup.archive import Backup
+    from smartgw.backup.archive import Backup, BucketSnapshot
     from smartgw.backup.client import BucketClient
     from smartgw.config.load import Settings
 
@@ -136,10 +136,23 @@ async def _restore(
         }
         if needs_force(kind, plan, live[kind]):
             in_use.append(name)
-    report = {"changes": changes, "needs_force": bool(in_use), "dry_run": args.dry_run}
+    newer = 0
+    if backup is not None and BucketKind.STATE in pending:
+        newer = _changes_only_on_gateway(backup, live[BucketKind.STATE], settings)
+    if newer:
+        say(f"This gateway's copy of the state has {newer:,} changes that the backup lacks.")
+    needs = bool(in_use or newer)
+    report = {"changes": changes, "needs_force": needs, "dry_run": args.dry_run}
     if args.dry_run:
-        say(f"Nothing was written.{' The restore needs --force.' if in_use else ''}")
+        say(f"Nothing was written.{' The restore needs --force.' if needs else ''}")
         return report
+    if newer and not args.force:
+        raise CommandError(
+            "nothing was written, because the gateways hold the only copy of changes made after "
+            "the backup, and the restore would discard them. To keep them, run `smartgw restore "
+            "--from-gateway`, then restore this file with --only usage. To discard them, pass "
+            "--force"
+        )
     if in_use and not args.force:
         raise CommandError(
             f"nothing was written, because the restore would change live data in "
@@ -159,6 +172,25 @@ async def _restore(
     if args.from_gateway and BucketKind.USAGE in pending:
         say("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
     return report
+
+
+def _changes_only_on_gateway(
+    backup: "Backup", live: "BucketSnapshot | None", settings: "Settings"
+) -> int:
+    """Return how many changes since a backup survive only in this gateway's copy of the state."""
+    from smartgw.backup.archive import BackupError
+    from smartgw.backup.restore import newer_changes
+    from smartgw.backup.sources import data_of, from_gateway
+
+    # An interrupted restore has already been confirmed.
+    is_resumed = live is not None and RESTORE_KEY in live.records
+    if is_resumed or data_of(BucketKind.STATE, live).records:
+        return 0
+    try:
+        copy = from_gateway(BucketKind.STATE, settings)
+    except BackupError:
+        return 0
+    return newer_changes(backup.buckets[BucketKind.STATE], copy)
 
 
 def _check_keys(backup: "Backup", settings: "Settings") -> None:

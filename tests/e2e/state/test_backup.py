@@ -191,7 +191,7 @@ def test_everything_is_back_after_losing_all_disks(
 
 
 def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
-    site: Installation, tmp_path: Path
+    site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "monday.backup"
     assert site.run("backup", file) == 0
@@ -210,7 +210,11 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
     assert site.certificate() == certificate
     assert site.run("backup", file) == 1
     assert file.read_bytes() == saved
+    capsys.readouterr()
 
+    # The file lacks the app "newer", of which only the gateway has a copy now.
+    assert site.run("restore", file) == 1
+    assert "--from-gateway" in capsys.readouterr().err
     assert site.run("restore", "--from-gateway") == 0
     assert site.run("restore", "--only", "usage", file) == 0
     wait_until(lambda: not site.lost_buckets(), what=site.lost_buckets)

@@ -11,12 +11,12 @@ import pytest
 from smartgw.backup import archive
 from smartgw.backup.archive import Backup, BackupError, BucketSnapshot, read_backup, write_backup
 from smartgw.backup.client import BucketClient, connect
-from smartgw.backup.restore import needs_force, plan_restore, restore_bucket
+from smartgw.backup.restore import needs_force, newer_changes, plan_restore, restore_bucket
 from smartgw.backup.sources import from_nats
 from smartgw.config.load import Settings
 from smartgw.problems.problem import ProblemId
 from smartgw.state import jetstream
-from smartgw.state.buckets import DURABLE, BucketKind
+from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.domain_records import DomainProber
 from smartgw.state.records import Record, app_key, encode, key_of, register
@@ -65,6 +65,21 @@ def test_only_the_list_of_buckets_can_create_a_stream() -> None:
     names = {text.partition('"')[0] for text in permitted}
     assert names == {kind.bucket("smartgw") for kind in BucketKind}
     assert all(0 < kind.max_age < 60 for kind in BucketKind if kind not in DURABLE)
+
+
+def test_only_a_newer_copy_that_differs_has_changes_to_lose() -> None:
+    backup = apps("app", 2)
+    assert newer_changes(backup, apps("app", 3)) == 1
+    assert newer_changes(backup, BucketSnapshot(apps("app", 1).records, revision=3)) == 1
+    assert newer_changes(backup, apps("app", 1)) == 0
+    assert newer_changes(backup, BucketSnapshot(backup.records, revision=9)) == 0
+    assert newer_changes(backup, BucketSnapshot({}, revision=9)) == 0
+
+
+def test_a_file_cannot_contain_the_restore_marker(tmp_path: Path) -> None:
+    marker = BucketSnapshot({RESTORE_KEY: KeyValueEntry(RESTORE_KEY, b"{}", 1, 1.0)})
+    with pytest.raises(BackupError, match="not a valid backup"):
+        write_backup(tmp_path / "backup", Backup(1.5, {STATE: marker}))
 
 
 def test_truncated_and_altered_files_are_rejected(tmp_path: Path) -> None:
