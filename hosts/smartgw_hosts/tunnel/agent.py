@@ -131,6 +131,7 @@ class TunnelAgent:
         # What no gateway would accept is refused here, not later.
         self._message(self._gateways[0], Greeting("any", "any", ""))
         self._dialler = GatewayDialler(self._pins, tls, insecure=insecure)
+        self._allows_plaintext = insecure or any(url.scheme == "http" for url in self._gateways)
         self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
         self._plan = TunnelPlan(tunnels, self._known.urls)
         self._common_turn = 0
@@ -279,6 +280,12 @@ class TunnelAgent:
 
         `common`: others may answer at this URL next time.
         """
+        # Any local user can listen on a learned loopback URL, and without TLS nothing is proven.
+        if url.scheme == "http" and not self._allows_plaintext:
+            raise OSError(
+                "this host was configured with TLS, so it does not dial a gateway without TLS; "
+                "set tunnels.url of that gateway to an https:// URL"
+            )
         connection = await self._dialler.connect(url, turn)
         tunnel = None
         try:

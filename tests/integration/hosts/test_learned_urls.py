@@ -1,0 +1,42 @@
+"""A tunnel host does not trust a learned URL more than its configured ones (contract 13.13)."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from smartgw_hosts.tunnel.agent import TunnelAgent
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from tests.support.hosts.tunnels import APP, HOST, IDENTITY
+from tests.support.servers import PATIENCE
+
+
+async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Whoever listens there would get the token and a tunnel without proving the pinned key."""
+    dialed = []
+
+    def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        dialed.append(writer)
+        writer.close()
+
+    configured = ["https://127.0.0.1:9"]
+    async with await asyncio.start_server(accept, "127.0.0.1", 0) as impostor:
+        learned = f"http://127.0.0.1:{impostor.sockets[0].getsockname()[1]}"
+        KnownGateways(tmp_path / "gateways", configured).save([learned])
+        agent = TunnelAgent(
+            gateways=configured,
+            to=("127.0.0.1", 9),
+            apps=[APP],
+            host_id=HOST,
+            identity=IDENTITY,
+            pin=IDENTITY.public_key,
+            pin_file=tmp_path / "pins",
+            gateways_file=tmp_path / "gateways",
+        )
+        async with agent, asyncio.timeout(PATIENCE):
+            while f"no tunnel to {learned}" not in caplog.text:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+    assert not dialed
+    assert "without TLS" in caplog.text
