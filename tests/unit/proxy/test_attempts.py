@@ -35,6 +35,9 @@ SETTINGS = {
 class Still(ConnectionPool):
     """A link on which requests wait."""
 
+    def for_app(self, app_id: str, request: object) -> Still:
+        return self
+
     def take(self, exchange: Exchange) -> None:
         return None
 
