@@ -9,19 +9,20 @@ import heapq
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Reversible, Sequence
 from functools import cached_property, partial
 from typing import Final, Protocol
 
 from smartgw.changes.judged_file import JudgedFile
 from smartgw.changes.refusals import NackReason, Refusals
 from smartgw.config.load import Settings
-from smartgw.problems.problem import PartFault, ProblemId
+from smartgw.problems.problem import PartFault, ProblemId, Severity
 from smartgw.problems.report import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.durable import without_authorship
 from smartgw.state.records import subject_of
-from smartgw.state.rule_records import RULES, RulesHead, ruled_app
+from smartgw.state.rule_records import RULES, RulesHead, ruled_app, rules_key
 from smartgw.state.vault import Vault, make_vault, sealed_by
 from smartgw.state.view import OnChange
 from smartgw.tenants.records import SECRETS, Secret
@@ -36,6 +37,10 @@ PAUSES: Final = (1.0, 5.0)
 """Least and most seconds between two reports for which nobody waits."""
 _RECORDS_A_SECOND: Final = 20_000
 """A version takes time with the number of records. So each of these add a second to the pause."""
+_RECENT_BATCHES: Final = 64
+
+_Batches = Reversible[tuple[int, Sequence[str]]]
+"""The generation and keys of recent changes that wrote several records, oldest first."""
 
 _log = logging.getLogger(__name__)
 
@@ -74,6 +79,7 @@ class Acceptance:
         self._due, self._hurried = asyncio.Event(), asyncio.Event()
         self._awaited = self._on_disk = self._deaths = 0
         self._unapplied: StateDifference | None = None
+        self._batches: deque[tuple[int, Sequence[str]]] = deque(maxlen=_RECENT_BATCHES)
         self._retried_at = time.monotonic()
         self._answering_since: float | None = None
         self._task: asyncio.Task[None] | None = None
@@ -116,6 +122,11 @@ class Acceptance:
 
     def follow(self, wanted: Desired, difference: StateDifference) -> None:
         """Put a state in force, but for the changes that this gateway refuses."""
+        self._batches.extend(
+            (revision + wanted.lift, keys)
+            for revision, keys in difference.written.items()
+            if revision and len(keys) > 1
+        )
         self._apply(self._refusals.follow(wanted, difference, time.monotonic()))
 
     def try_out(self, generation: int) -> bool:
@@ -166,10 +177,21 @@ class Acceptance:
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now. Unreadable records and a full disk are told elsewhere."""
         report, since, settings = self.report, self._answering_since, self._gateway.settings
-        if refused := [one for one in self._refusals.refused if one.former]:
+        reported = () if report is None else report.refused
+        if locked := [one for one in reported if one.reason == NackReason.LOCKED_SECRET]:
             facts: dict[str, object] = {
+                "generation": locked[0].generation,
+                "reason": "it cannot decrypt a secret (locked_secret)",
+                "effect": "On this gateway, requests to apps that use the secret get 503.",
+                "next": "Give the gateways of all clusters the same vault.key_file.",
+            }
+            yield PartFault(ProblemId.CHANGE_REFUSED, facts, severity=Severity.CRITICAL)
+        elif refused := [one for one in self._refusals.refused if one.former]:
+            facts = {
                 "generation": refused[-1].generations[-1],
                 "reason": refused[-1].reason,
+                "effect": "It serves the apps of that change as before, unlike other gateways.",
+                "next": "smartgw gateways says why.",
             }
             yield PartFault(ProblemId.CHANGE_REFUSED, facts)
         if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
@@ -225,7 +247,8 @@ class Acceptance:
             for one in held
             for generation in one.generations
         ]
-        refused += _unreadable(wanted)
+        batches = tuple(self._batches)
+        refused += _unreadable(wanted, batches)
         self._answering_since = time.monotonic()
         try:
             if self._files is not None:
@@ -241,7 +264,7 @@ class Acceptance:
             lambda: (wanted.version, in_force.version, in_force.checksums.counts)
         )
         if SECRETS in counts:
-            refused += await asyncio.to_thread(list, _locked(wanted, self._vault))
+            refused += await asyncio.to_thread(list, _locked(wanted, self._vault, batches))
         last_good = None if self.report is None else self.report.last_good_version
         return StateReport(
             generation=min((one.before for one in held), default=wanted.generation),
@@ -267,7 +290,20 @@ class Acceptance:
             self.on_report()
 
 
-def _locked(wanted: Desired, vault: Vault | None) -> Iterator[ReportedRefusal]:
+def _generation_of(key: str, written: int, batches: _Batches) -> int:
+    """Return the generation of the change that wrote a record.
+
+    Each record of a batch has its own position (`written`), but the change is known by the last.
+    """
+    for generation, keys in reversed(batches):
+        if generation < written:
+            break
+        if key in keys:
+            return generation
+    return written
+
+
+def _locked(wanted: Desired, vault: Vault | None, batches: _Batches) -> Iterator[ReportedRefusal]:
     """Yield the rules that name a secret whose key this gateway lacks. They let no request pass."""
     ours, checksums = () if vault is None else (vault.key_id, vault.second), wanted.checksums
     locked = {
@@ -278,19 +314,23 @@ def _locked(wanted: Desired, vault: Vault | None) -> Iterator[ReportedRefusal]:
     for rules in filter(None, map(wanted.stored, checksums.keys_in(RULES) if locked else ())):
         assert isinstance(rules.record, RulesHead)
         for key in sorted(locked.keys() & wanted.secret_keys(rules.record.app_id).values()):
+            revisions = {key: locked[key], rules_key(rules.record.app_id): rules.revision}
             yield ReportedRefusal(
-                generation=max(locked[key], rules.revision) + wanted.lift,
+                generation=max(
+                    _generation_of(written, revision + wanted.lift, batches)
+                    for written, revision in revisions.items()
+                ),
                 reason=NackReason.LOCKED_SECRET,
                 detail=f"{subject_of(key)}: name the same vault.key_file at all gateways",
             )
 
 
-def _unreadable(wanted: Desired) -> Iterator[ReportedRefusal]:
+def _unreadable(wanted: Desired, batches: _Batches) -> Iterator[ReportedRefusal]:
     for key in heapq.nsmallest(MAX_REFUSALS, wanted.unreadable):
         found = wanted.records.get(key)
         assert isinstance(found, Skipped)
         yield ReportedRefusal(
-            generation=found.revision + wanted.lift,
+            generation=_generation_of(key, found.revision + wanted.lift, batches),
             reason=NackReason.BAD_RECORD,
             detail=f"{subject_of(key)}: {found.reason}"[:256],
         )

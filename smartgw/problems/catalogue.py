@@ -162,8 +162,8 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
     ProblemId.CHANGE_REFUSED: _Text(
         WARNING,
         "{gateway} refuses generation {generation}: {reason}.",
-        "It serves the apps of that change as before, unlike other gateways.",
-        "smartgw gateways says why. To undo the change: smartgw rollback {generation}",
+        "{effect}",
+        "{next} To undo the change: smartgw rollback {generation}",
     ),
     ProblemId.ROLLOUT_STUCK: _Text(
         WARNING,

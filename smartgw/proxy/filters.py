@@ -359,7 +359,10 @@ class Filters:
         if exchange.mark is not None or vhost is self._router.own_vhost:
             return None
         if plugins is None or (rules is not None and not rules.readable):
-            exchange.detail = "The rules are of a later version of the gateway."
+            exchange.detail = (
+                "This gateway cannot load the app's rules: they use a secret that it cannot "
+                "decrypt, or a newer version wrote them."
+            )
             return Reason.NOT_READY
         plugins = self.common(exchange)
         if rules is None or not rules.rows:

@@ -13,7 +13,7 @@ from smartgw.callers.rights import Right
 from smartgw.cli import main
 from smartgw.plugins.passwords import hash_password
 from tests.support.api.issuer import token
-from tests.support.gateway import seed_file
+from tests.support.gateway import seed_file, wait_until
 from tests.support.rollout_gateways import marked
 from tests.support.tenant_gateways import Platform, Told, platform_of
 from tests.support.upstreams import Connection
@@ -393,3 +393,20 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
     asked = (host.hostname, "/", "GET", "Authorization: Basic YTpi")
     assert [one.gateway.ask(*asked).status for one in (other, platform)] == [200, 503]
     assert "locked_secret" in json.dumps(other.done("GET", "gateways"))
+    # The rules are not the last record of this change, so their revision is not its generation.
+    change = {
+        "apps": {"locked": {}},
+        "rules": {"locked": rules},
+        "domains": {"locked.example.com": {"app": "locked"}},
+    }
+    answer = other.done("POST", "changes?wait=30", change)
+    assert [one["reason"] for one in answer["refused"]] == ["locked_secret"]
+
+    def is_critical() -> bool:
+        return any(
+            (one["id"], one["severity"]) == ("change_refused", "critical")
+            and f"generation {answer['generation']}:" in one["message"]
+            for one in platform.done("GET", "problems")["problems"]
+        )
+
+    wait_until(is_critical, what="a critical problem that names the change")
