@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 import time
+from dataclasses import replace
 
 from smartgw.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.backup.client import BucketClient
@@ -22,7 +23,12 @@ def data_of(kind: BucketKind, snapshot: BucketSnapshot | None) -> BucketSnapshot
     """Return a snapshot without the records that do not belong in a backup."""
     if snapshot is None:
         return BucketSnapshot({})
-    records = {key: entry for key, entry in snapshot.records.items() if kind.is_data(key)}
+    # A backup does not record which entries were written in one batch.
+    records = {
+        key: replace(entry, commit=0) if entry.commit else entry
+        for key, entry in snapshot.records.items()
+        if kind.is_data(key)
+    }
     return BucketSnapshot(records, snapshot.revision, snapshot.replicas)
 
 

@@ -83,19 +83,21 @@ def _print_keys(backup: "Backup", local: dict[str, Path] | None) -> None:
     print("Restoring it requires these encryption keys, which are not in the backup:")
     for key_id, count in sorted(required.items()):
         place = "" if local is None else f", {local.get(key_id, 'NOT on this gateway')}"
-        print(f"  {key_id} ({count:,} secrets{place})")
+        print(f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})")
 
 
 def load_settings(config: Path | None) -> "Settings":
     """Load the settings of a gateway that uses the buckets. Raises CommandError."""
-    from smartgw.config.load import ConfigError, load
+    from smartgw.config.load import FILE_VARIABLE, ConfigError, load
 
     try:
         settings = load(config, os.environ)
     except ConfigError as error:
-        raise CommandError(
-            f"{error.problems[0]}. Pass the gateway's configuration file with --config"
-        ) from None
+        if config is None and not os.environ.get(FILE_VARIABLE):
+            raise CommandError(
+                f"name the gateway's configuration file with --config FILE or ${FILE_VARIABLE}"
+            ) from None
+        raise CommandError(str(error.problems[0])) from None
     if not settings.state.bucket or settings.state.sources:
         raise CommandError("this gateway does not use the buckets; run this on one that does")
     return settings

@@ -167,6 +167,8 @@ def test_everything_is_back_after_losing_all_disks(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The gateway loses its own copies too, and registers a new ACME account before the restore."""
+    # Several records in one change are an atomic batch, whose entries carry more than others.
+    site.call("/api/v3/changes", "POST", {"apps": {"batch-1": {}, "batch-2": {}}})
     data, accounts = site.data(), site.accounts()
     assert all(data.values())
     file = tmp_path / "monday.backup"
