@@ -309,7 +309,7 @@ class SmartGateway:
             self._watch.on_report.append(apart.report)
         elif self.durable is not None:
             self.durable.checks += tenant_checks(self.hosts, self._trust, self.acceptance.has_file)
-            self.durable.checks.append(self._watch.check_readable)
+            self.durable.checks += (self._watch.check_readable, self._watch.check_not_lost)
         if self._shared is not None:
             self.rollouts = Rollouts(self, self._data_plane, self.durable, self._audit.event)
             # Before any host: of some it says who they are, of some apps that they are suspended.

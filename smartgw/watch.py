@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from smartgw.changes.acceptance import Acceptance
 from smartgw.changes.effects import app_change
-from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_readable
+from smartgw.changes.verdicts import GatewayAnswers, answers_to, check_not_lost, check_readable
 from smartgw.config.load import Settings
 from smartgw.gateway_queries import GatewayQueries
 from smartgw.nameserver import Nameserver
@@ -293,6 +293,10 @@ class ProblemWatch:
     def check_readable(self, desired: Desired, change: StateChange) -> None:
         """Raise ChangeRefused if a gateway is too old for a change."""
         check_readable(desired, change, self.sharing())
+
+    def check_not_lost(self, desired: Desired, change: StateChange) -> None:
+        """Raise ChangeRefused if a change would replace the other gateways' copies of the state."""
+        check_not_lost(desired, change, self.sharing(), self._gateway.settings.state.bucket)
 
     async def answers(
         self,

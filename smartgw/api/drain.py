@@ -150,8 +150,9 @@ class DrainApi:
                 if not self._is_local(drain) or durable.desired.record(drain.key) is not None:
                     raise not_stored(error) from None
             except ChangeRefused as refused:
-                # So also in an upgrade, while some gateways cannot read the record.
-                if refused.reason != "older_gateway" or not self._is_local(drain):
+                # The same holds during an upgrade, and while the bucket is lost.
+                is_temporary = refused.reason in ("older_gateway", "bucket_lost")
+                if not (is_temporary and self._is_local(drain)):
                     raise
         if self._is_local(drain) and (undo or not shared):
             await self._gateway.drain_host(drain.host_id, undo=undo)

@@ -6,7 +6,9 @@ from itertools import count
 from typing import Final
 
 from smartgw.callers.rights import UNBOUNDED, ServiceRights
+from smartgw.problems.problem import ProblemId
 from smartgw.problems.report import GatewayReport, ReportedRefusal
+from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.durable import ChangeRefused, authorship
 from smartgw.state.records import form_of, kind_of, subject_of
@@ -117,6 +119,26 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
                 f"({subject_of(key)}); upgrade or stop it first"
             )
             raise ChangeRefused("older_gateway", message, {"gateways": older})
+
+
+def check_not_lost(desired: Desired, change: StateChange, reports: Reports, bucket: str) -> None:
+    """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
+
+    A gateway that starts without a copy takes a lost bucket for a new installation. Its first
+    write would make the other gateways adopt that bucket and drop their copies.
+    """
+    is_data = BucketKind.STATE.is_data
+    if any(map(is_data, desired.records)) or not any(map(is_data, change)):
+        return
+    # A tenant may run a remote gateway, so its report must not block writes.
+    trusted = (report for report, current in reports if current and not report.tenants)
+    for problem in (problem for report in trusted for problem in report.problems):
+        if problem.id == ProblemId.BUCKET_LOST and problem.name == bucket and problem.ended is None:
+            message = (
+                "the shared state was lost, and a write now would discard the copies that other "
+                "gateways still serve; an operator must run smartgw restore first"
+            )
+            raise ChangeRefused("bucket_lost", message)
 
 
 def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
