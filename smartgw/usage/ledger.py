@@ -48,7 +48,7 @@ class UsageLedger:
         self._book = UsageBook()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
-        self._replicas = settings.state.replicas
+        self._replicas: int = settings.state.replicas
         self._own = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
         self._requests = None if bus is None else BusRequests(bus, inbox)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from smartgw.certificates.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
 from smartgw.state.records import register
 from smartgw.state.vault import Vault
 from smartgw_certs.identifier import identifier
@@ -67,7 +68,7 @@ def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
 def fill_certificates(cluster: Cluster, count: int, vault: Vault) -> int:
     """Write them to their bucket; returns the size of one."""
     size = 0
-    ask(cluster.nats, *jetstream.create_question(CERTIFICATES, 1, 1))
+    ask(cluster.nats, *jetstream.create_question(CERTIFICATES, 1, BucketKind.CERTS))
 
     def there() -> int:
         found = ask(cluster.nats, jetstream.bucket_question(CERTIFICATES))
