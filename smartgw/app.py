@@ -577,6 +577,11 @@ class SmartGateway:
         for part in parts:
             if part is not None:
                 yield from part.faults()
+        if away and bus is not None and bus.connected:
+            # NATS itself has answered that the bucket is gone, so waiting would only hide the loss.
+            for stored in (self._shared, self._certificates):
+                if stored is not None:
+                    yield from (one for one in stored.faults() if one.id is ProblemId.BUCKET_LOST)
         if bus is not None and not bus.connected:
             yield from self._state.outage_faults()
         yield from lagging(self._discovery, now)

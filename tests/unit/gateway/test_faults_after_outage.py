@@ -1,0 +1,33 @@
+"""17.4: which problems of the buckets are reported right after a NATS outage."""
+
+import time
+from unittest.mock import MagicMock
+
+import pytest
+
+from smartgw import app
+from smartgw.problems.problem import PartFault, ProblemId
+
+
+@pytest.mark.parametrize(
+    ("connected", "back_since", "expected"),
+    [
+        (False, 0.0, []),
+        (True, 0.0, [ProblemId.BUCKET_LOST]),
+        (True, 2e6, [ProblemId.BUCKET_LOST, ProblemId.STATE_DOWN]),
+    ],
+)
+def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
+    monkeypatch: pytest.MonkeyPatch, connected: bool, back_since: float, expected: list[ProblemId]
+) -> None:
+    monkeypatch.setattr(app, "_RETURN_SECONDS", 1e6)
+    monkeypatch.setattr(app, "outage", lambda *_: ())
+    monkeypatch.setattr(app, "lagging", lambda *_: ())
+    gateway = MagicMock(_local_plane=None)
+    gateway._bus.connected = connected
+    gateway._bus.back_at = time.monotonic() - back_since
+    gateway._shared.faults.return_value = [
+        PartFault(ProblemId.BUCKET_LOST),
+        PartFault(ProblemId.STATE_DOWN),
+    ]
+    assert [fault.id for fault in app.SmartGateway.faults(gateway)] == expected
