@@ -204,6 +204,8 @@ class SmartGateway:
         # Both generations have the same name, so only the one that serves reports.
         await self._start_parts(listeners, reporting=False)
         await self._wait_for(taking.hosts)
+        if taking.has_directory:
+            self._require_directory()
         if self._worker_pool is not None:
             # The one before ends for us: not for workers that have died meanwhile.
             await self._worker_pool.there()
@@ -216,6 +218,22 @@ class SmartGateway:
         await taking.take()
         self.watch.reporting = True
         self.watch.report_now()
+
+    def _require_directory(self) -> None:
+        """Raise HandoverFailed if a directory is configured but has not been read.
+
+        Without the directory, this generation would refuse the other clusters' connections, which
+        the running generation still accepts with the last directory that it read.
+        """
+        assert self.directory is not None, "not started"
+        if self.has_directory():
+            return
+        for fault in self.directory.faults():
+            raise handover.HandoverFailed(
+                0,
+                f"the directory of clusters cannot be read ({fault.facts['why']}). The running "
+                "gateway continues to serve; fix the directory and start again",
+            )
 
     async def _route_expected_hosts(self) -> None:
         """Wait until every process holds requests for the tunnel hosts that are about to dial."""
@@ -475,6 +493,10 @@ class SmartGateway:
     def tunnel_hosts(self) -> Sequence[object]:
         """Return the hosts that have tunnels, as JSON."""
         return self.tunnels.known()
+
+    def has_directory(self) -> bool:
+        """Return whether a directory of clusters has been read."""
+        return self.directory is not None and self.directory.view.clusters is not None
 
     def handover_aborted(self) -> None:
         """Restore the operator's token file, which the new generation may have replaced."""

@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class HandoverFailed(OSError):
-    """The running gateway does not hand over. The message says why."""
+    """The handover cannot take place. The message says why."""
 
 
 class OldGeneration(Protocol):
@@ -46,6 +46,9 @@ class OldGeneration(Protocol):
 
     def tunnel_hosts(self) -> Sequence[object]:
         """Return the hosts that have tunnels, as JSON."""
+
+    def has_directory(self) -> bool:
+        """Return whether a directory of clusters has been read."""
 
     async def release_sockets(self, successors: Sequence[TunnelPlace]) -> None:
         """Stop accepting, close every listening socket, and send tunnel hosts to `successors`."""
@@ -158,6 +161,7 @@ class Offer:
                 "hosts": list(self._gateway.routed_hosts()),
                 "dialled": self._gateway.tunnel_hosts(),
                 "sync": True,
+                "directory": self._gateway.has_directory(),
             }
         ).encode()
         fds = [listener.socket.fileno() for listener in listeners]
@@ -192,12 +196,14 @@ class Taking:
         dialled: Sequence[object],
         *,
         can_sync: bool,
+        has_directory: bool,
     ) -> None:
         self._socket = sock
         self._can_sync = can_sync
         self.listeners = tuple(listeners)
         self.hosts = frozenset(hosts)
         self.dialled = dialled
+        self.has_directory = has_directory
 
     async def sync(self, places: Sequence[TunnelPlace]) -> None:
         """Name the processes that need tunnels, and update `dialled`.
@@ -272,7 +278,14 @@ async def _ask_once(path: str) -> Taking | None:
             ]
             hosts = [str(host) for host in said["hosts"]]
             dialled = said.get("dialled", [])
-            taking = Taking(sock, listeners, hosts, dialled, can_sync=said.get("sync") is True)
+            taking = Taking(
+                sock,
+                listeners,
+                hosts,
+                dialled,
+                can_sync=said.get("sync") is True,
+                has_directory=said.get("directory") is True,
+            )
         except ConnectionResetError:
             raise
         except (OSError, ValueError, LookupError, TypeError) as error:

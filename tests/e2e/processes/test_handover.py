@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import stat
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from smartgw.app import SmartGateway
+from smartgw_hosts import keyfile
 from tests.e2e.drills.handover import drill, parse
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
 from tests.support.generations import QUICK, Successor, clean, end, exit_code, handing_over, workers
 from tests.support.servers import PATIENCE, free_port
 
@@ -102,6 +105,34 @@ def test_a_next_that_dies_early(generations: Cluster) -> None:
     finally:
         generations.gateways = []
         clean(after, dying, before)
+
+
+def test_a_next_without_the_directory_does_not_take_over(
+    generations: Cluster, tmp_path: Path
+) -> None:
+    """11.1: the running gateway still has the last valid directory, so it keeps serving."""
+    directory = tmp_path / "clusters.json"
+    seed = seed_file(tmp_path / "cluster.seed", "cluster")
+    entry = {
+        "id": generations.cluster_id,
+        "gateways": ["http://127.0.0.1:1"],
+        "keys": [keyfile.load(seed).public_key.text],
+        "state": "active",
+    }
+    directory.write_text(json.dumps({"clusters": [entry]}))
+    settings = {"peers": {"file": str(directory)}, "identity": {"seed_file": str(seed)}}
+    before = handing_over(generations, settings)
+    after = Successor(before)
+    try:
+        wait_until(lambda: before.internal("/api/v3/discovery/clusters")[0] == 200)
+        directory.write_text("{")
+        after.spawn()
+        assert exit_code(after) == 1
+        assert "fix the directory and start again" in " ".join(after.log().split())
+        wait_until(lambda: "going on" in before.log())
+        assert before.internal("/readyz")[0] == 200
+    finally:
+        clean(after, before)
 
 
 def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
