@@ -27,7 +27,8 @@ _STATES = {
 
 
 def run(args: argparse.Namespace) -> int:
-    reports = [done(ask(gateway, "GET", "/api/v3/cluster-keys")) for gateway in endpoints(args)]
+    gateways = endpoints(args, exact=True)
+    reports = [done(ask(gateway, "GET", "/api/v3/cluster-keys")) for gateway in gateways]
     lines = [line for report in reports for line in ("", *_lines(report))]
     tell({"gateways": reports}, lines[1:], as_json=args.json)
     return 1 if any(report["pending"] for report in reports) else 0

@@ -138,7 +138,8 @@ def endpoints(
 ) -> list[ApiEndpoint]:
     """Return the requested gateways with their tokens. For a demo, `role` selects the token.
 
-    `exact`: the command changes one gateway, so it must not pick one of several local gateways.
+    `exact`: the result depends on the gateway or its cluster, so the command must not pick one of
+    several local gateways.
 
     Raises CommandError.
     """

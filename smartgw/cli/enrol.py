@@ -111,7 +111,7 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("name the HOST")
     if args.host is not None and not args.remove and not (args.key and args.apps):
         args.usage_error("a host is enrolled with --key and --app; --remove ends it")
-    gateways = endpoints(args)
+    gateways = endpoints(args, exact=args.host is not None and not args.cluster)
     if args.host is None:
         wanted = {"cluster": args.cluster} if args.cluster else None
         found = listed(gateways, "/api/v3/enrolments", "enrolments", wanted)
@@ -137,7 +137,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _token(args: argparse.Namespace) -> int:
     """Make a token and print its join string, or take a token back."""
-    gateways = endpoints(args)
+    gateways = endpoints(args, exact=not args.cluster)
     cluster = args.cluster or _own_cluster(gateways)
     path = f"/api/v3/enrolment-tokens/{cluster}/"
     if args.remove:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import CommandError, local_gateway
+from smartgw.cli import CommandError, local_gateway, main
 from smartgw.scratch import ENDPOINT_FILE, ScratchFolder, folders_in_use, write_private
 
 DEFAULT = "127.0.0.1:9080"
@@ -48,6 +48,25 @@ def test_running_gateways(publish: Publish) -> None:
         local_gateway.find(DEFAULT)
     publish("0.0.0.0:9080")
     assert local_gateway.find(DEFAULT) == DEFAULT
+
+
+@pytest.mark.parametrize(
+    "command", ["drain", "cluster-keys", "enrol shop-1 --remove", "enrol --token --app shop"]
+)
+def test_commands_about_one_cluster_do_not_pick_a_gateway(
+    publish: Publish,
+    command: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The gateways of one installation may belong to different clusters."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("SMARTGW_ENDPOINT", raising=False)
+    publish("127.0.0.2:1")
+    publish("127.0.0.3:1")
+    assert main(command.split()) == 1
+    assert "several gateways run" in capsys.readouterr().err
 
 
 def test_the_address_of_a_killed_gateway_is_ignored(publish: Publish) -> None:
