@@ -33,6 +33,7 @@ class JudgedFile:
         self._path, self._identity = path, identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         self._written: Sequence[JudgedChange] = ()
+        self._stale = False  # the content is invalid, and would be reported at every start
         self._synced = True
         self._log = RateLimitedLogger(60.0, _log)
         try:
@@ -52,11 +53,12 @@ class JudgedFile:
                 self._written = tuple(map(_change_of, json.loads(body)))
         except (OSError, ValueError) as error:
             _log.warning("%s is ignored: %s", self._path, error)
+            self._stale = isinstance(error, ValueError)
         return [*self._written]
 
     def write(self, *changes: JudgedChange) -> None:
         """Replace the content, unless it is the same. A failure is logged."""
-        if changes == self._written:
+        if changes == self._written and not self._stale:
             return
         data = _FORM.seal(json.dumps([*map(_members, changes)]).encode(), self._identity)
         try:
@@ -64,6 +66,7 @@ class JudgedFile:
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
                 os.ftruncate(self._descriptor, len(data))
             self._written, self._synced = changes, False
+            self._stale = False
         except OSError as error:
             self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
 

@@ -70,13 +70,15 @@ class ApiEndpoint:
     """A gateway: `host:port` or a URL, and a token if one is known.
 
     `timeout` is in seconds. Large answers have more. With `relay_to`, the gateway at `address`
-    forwards questions about hosts and requests to that `cluster/gateway`.
+    forwards questions about hosts and requests to that `cluster/gateway`. `name` is the
+    `cluster/gateway` that answers, if it is known.
     """
 
     address: str
     token: str | None = field(default=None, repr=False)
     timeout: float = TIMEOUT
     relay_to: str = ""
+    name: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,9 +57,13 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps({"gateways": found}))
     else:
-        for gateway in told:
+        separator: list[str] = []
+        for endpoint, gateway in zip(gateways, found, strict=True):
+            if "error" in gateway:
+                continue
             if len(found) > 1 and (gateway["hosts"] or args.host is None):
-                show([gateway["endpoint"]] if gateway is told[0] else ["", gateway["endpoint"]])
+                show([*separator, endpoint.name or endpoint.address])
+                separator = [""]
             show(_lines(gateway["hosts"], args))
     installation.warn_of_missing("hosts", missing)
     code = name_silent("hosts", found)

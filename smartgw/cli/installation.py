@@ -62,7 +62,7 @@ def others(
             name = name_of(gateway)
             wanted = every_gateway or gateway["cluster"] not in covered
             if wanted and gateway["figures"] and name not in direct:
-                relayed.setdefault(name, replace(endpoint, relay_to=name))
+                relayed.setdefault(name, replace(endpoint, relay_to=name, name=name))
                 covered.add(gateway["cluster"])
     merged = merge([overview for _, overview in answered])
     clusters = {one["id"] for one in merged["clusters"] if one["state"] != "gone"}
@@ -84,7 +84,11 @@ def everywhere(
     found = ask_each(endpoints, read)
     answered = [pair for pair in zip(endpoints, found, strict=True) if "error" not in pair[1]]
     relayed, missing = others(answered, every_gateway=every_gateway)
-    return [*endpoints, *relayed], missing
+    direct = [
+        replace(endpoint, name=overview.get("answered_by", ""))
+        for endpoint, overview in zip(endpoints, found, strict=True)
+    ]
+    return [*direct, *relayed], missing
 
 
 def warn_of_missing(command: str, clusters: Sequence[str]) -> None:

@@ -150,7 +150,8 @@ def _follow(
                 print(f"Rollout {rollout['id']} is waiting: {rollout['why']}", file=sys.stderr)
             if most is not None and time.monotonic() > begun + most:
                 raise CommandError(
-                    f"after {most} s it goes on; see: smartgw rollout {rollout['id']}"
+                    f"stopped waiting after {most} s, but the rollout is still in progress; see: "
+                    f"smartgw rollout {rollout['id']}"
                 )
             answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")

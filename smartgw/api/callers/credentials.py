@@ -324,7 +324,7 @@ class Credentials:
         self.refused[reason] += 1
         whose = f" of {issuer}" if issuer else ""
         text = f"API: a credential{whose} is refused: {reason.value}"
-        # A command learns by a 401 where its token is: that one shows none is no sign of anything.
+        # A request without credentials is usually a person with curl, not an attack.
         level = logging.INFO if reason is Refusal.MISSING else logging.WARNING
         self._log(level, f"{reason} {issuer}", text)
 

@@ -118,7 +118,7 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     """17.9, 17.37: a host, a URL and a request id of west, seen from east."""
     federation, east, west = installation.federation, installation.east2, installation.west
     host = federation.host("west", federation.app("west"))
-    shows(run, east, "hosts", name(west), f"{host.host_id} healthy")
+    shows(run, east, "hosts", name(east), name(west), f"{host.host_id} healthy")
     shows(run, east, f"hosts {host.host_id}", "state healthy", host.app)
     shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
     shows(run, east, f"explain {host.hostname}", "west: served by a host here", host.host_id)
@@ -229,6 +229,8 @@ def test_commands_find_the_gateway_of_this_machine(
         gateway.spawn()
         wait_until(lambda: main(["status"]) == 0)
         assert name(gateway) in capsys.readouterr().out
+        # Commands ask for the operator's token without credentials, which is not a refusal.
+        assert "credential is refused" not in gateway.log()
     finally:
         gateway.stop()
         cluster.stop()

@@ -1,0 +1,26 @@
+"""16.4: the file that keeps refused changes across a restart."""
+
+from pathlib import Path
+
+import pytest
+
+from smartgw.changes.judged_file import JudgedFile
+from smartgw.changes.refusals import JudgedChange
+from smartgw_hosts import keyfile
+from tests.support.gateway import seed_file
+
+
+def test_a_file_of_the_previous_cluster_key_is_reported_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = tmp_path / "changes.trial"
+    old, new = (keyfile.load(seed_file(tmp_path / name, name)) for name in ("old", "new"))
+    file = JudgedFile(path, old)
+    file.write(JudgedChange((2,), 1, {}))
+    file.close()
+    for _ in range(2):
+        file = JudgedFile(path, new)
+        assert file.read() == []
+        file.write()
+        file.close()
+    assert caplog.text.count("is ignored") == 1
