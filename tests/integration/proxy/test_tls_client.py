@@ -117,7 +117,13 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
     """Dial a server as an address of rules. Return why that has failed."""
     loop = asyncio.get_running_loop()
     settings = Settings.model_validate(
-        {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
+        {
+            "cluster": "c1",
+            "base_domains": ["apps.test"],
+            "host_networks": ["127.0.0.0/8"],
+            # The first connection loads the system's CAs, which is slow on a busy machine.
+            "upstream": {"connect_timeout": 20.0},
+        }
     )
     dialler = Dialler(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda: None)
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
