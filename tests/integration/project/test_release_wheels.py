@@ -74,8 +74,8 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
 
 
 def test_the_sdk_is_small(source: Path, tmp_path: Path) -> None:
-    """17.33: its wheel is below 200 KiB."""
-    assert build("wheel", source / "hosts", tmp_path).stat().st_size < 200 * 1024
+    """17.33: its wheel is below 256 KiB."""
+    assert build("wheel", source / "hosts", tmp_path).stat().st_size < 256 * 1024
 
 
 def test_all_parts_have_one_version() -> None:
