@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from smartgw.admission.budget_counters import BudgetCounters
 from smartgw.admission.budgets import (
     Budget,
     ChargeOutcome,
@@ -27,27 +28,39 @@ Told = tuple[int, Sequence[int]]
 
 
 class Meter:
-    """Charges budgets. `store` holds the shared counters, None if this process counts alone."""
+    """Charges budgets.
+
+    Attributes:
+        store: the shared counters, None if this process counts alone.
+        app_store: the shared counters for the budgets of apps, which wait for a slow Redis.
+    """
 
     def __init__(self, table: Table, counters: Counters) -> None:
         """`table` holds the windows of the default length."""
         self.store: SharedCounters | None = None
+        self.app_store: BudgetCounters | None = None
         self._memory = MemoryBudgets(table)
         self._counters = counters
         self._wall = 0
 
-    async def charge(self, budgets: Sequence[Budget]) -> ChargeOutcome:
+    async def charge(self, budgets: Sequence[Budget], *, of_app: bool = False) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
+        store = self.app_store if of_app else self.store
         future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
-        wait, results = self.begin(budgets, _answered, future) or await future
+        wait, results = self._begin(store, budgets, _answered, future) or await future
         return Unavailable() if wait == BROKEN else outcome(budgets, wait, results)
 
     def begin(self, budgets: Sequence[Budget], then: Then, context: Any) -> Told | None:
-        """Charge as `charge` does, without a task and without objects for the outcome.
+        """Charge the budgets of an app, without a task and without objects for the outcome.
 
         Return its numbers, or None: then `then` gets the context and the numbers later.
         """
-        store, told = self.store, None
+        return self._begin(self.app_store, budgets, then, context)
+
+    def _begin(
+        self, store: SharedCounters | None, budgets: Sequence[Budget], then: Then, context: Any
+    ) -> Told | None:
+        told: Told | None = None
         if store is None:
             now, self._wall = _now()
             told = self._memory.ask(budgets, now, self._wall)
@@ -63,19 +76,23 @@ class Meter:
     def settle(self, budgets: Sequence[Budget], change: int, taken: int) -> None:
         """Charge units more to buckets and quotas, or less if `change` is negative (14.16).
 
-        `taken` is the value of `now` after the charge. Without the store, the change is lost.
+        `taken` is the value of `now` after the charge.
         """
         changed = [budget.costing(change) for budget in budgets]
-        if self.store is None:
+        if self.app_store is None:
             self._memory.settle(changed, taken, *_now())
         else:
-            checks = [check_of(budget, self.store.prefix, taken) for budget in changed]
-            self.store.ask(checks, _nobody, None, _tenant_of(budgets))
+            checks = [check_of(budget, self.app_store.prefix, taken) for budget in changed]
+            self.app_store.correct(checks, _tenant_of(budgets))
+
+    def retract_refusal(self) -> None:
+        """Do not count the last refusal, because its call is charged again for fewer units."""
+        self._counters.limited["metered"] -= 1
 
     @property
     def now(self) -> int:
         """The time of the last charge, in Unix microseconds of the clock that counts."""
-        return self._wall if self.store is None else self.store.now
+        return self._wall if self.app_store is None else self.app_store.now
 
     async def charge_with_fallback(self, budgets: Sequence[Budget]) -> ChargeOutcome:
         """Charge as `charge` does, but in this process only if the store is unavailable (6.6)."""
@@ -116,10 +133,6 @@ def _tenant_of(budgets: Sequence[Budget]) -> str:
 def _answered(future: "asyncio.Future[Told]", wait: int, results: Sequence[int]) -> None:
     if not future.done():
         future.set_result((wait, results))
-
-
-def _nobody(context: object, wait: int, results: Sequence[int]) -> None:
-    """Ignore the store's answer."""
 
 
 def _now() -> tuple[int, int]:

@@ -37,7 +37,7 @@ _MOST_CHECKS: Final = 256
 """In one batch: half a millisecond of the store's time."""
 _MOST_WAITING: Final = 8_192
 _CONNECT_SECONDS: Final = 0.5
-_GRACE: Final = 0.002
+GRACE: Final = 0.002
 """A timer may come before an answer that has arrived already, if our own loop was late."""
 _STEP: Final = 2 * SECOND
 """A store's clock that is so far off from ours since the last answer was set."""
@@ -64,6 +64,8 @@ class SharedCounters:
         now: the store's time at its last answer, Unix microseconds.
     """
 
+    _purpose = "counters"
+
     def __init__(
         self,
         places: Places,
@@ -85,13 +87,14 @@ class SharedCounters:
         self._tag = tag
         self._budget = budget
         self._counters = counters
-        counters.store_away = 1
+        self._connect_timeout = _CONNECT_SECONDS
+        self._record(None)
         self._loop = asyncio.get_running_loop()
         self._connection: StoreConnection | None = None
         self._tenant_keys = tenant_keys
-        self._queue: list[_Asked] = []
+        self._queue: list[QueuedChecks] = []
         self._queued = FairShare()
-        self._under_way: list[_Asked] | None = None
+        self._under_way: list[QueuedChecks] | None = None
         self._due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._flush_is_due = False
@@ -120,9 +123,13 @@ class SharedCounters:
         called. With a `tenant` (see `Exchange.tenant`), its share of the queue and its quota of
         keys apply.
         """
-        queued = self._queued.of_tenant(tenant)
-        if self._connection is None or not may_have_more(_MOST_WAITING, len(self._queue), queued):
+        if self._connection is None or not self._enqueue(checks, then, context, tenant):
             self.breaker.missed = True
+            return False
+        return True
+
+    def _enqueue(self, checks: Sequence[Check], then: Then, context: object, tenant: str) -> bool:
+        if not may_have_more(_MOST_WAITING, len(self._queue), self._queued.of_tenant(tenant)):
             return False
         if tenant:
             self._queued.add(tenant, "")
@@ -147,13 +154,16 @@ class SharedCounters:
             for asked in batch:
                 if asked[4]:
                     self._queued.remove(asked[4], "")
-        # Of the one that has waited longest.
-        self._due = batch[0][3] + self._budget
+        self._due = self._deadline_of(batch)
         if self._timer is None:
             self._timer = self._loop.call_at(self._due, self._look)
         connection.send(self._packed(batch, whole=False), self._answered)
 
-    def _packed(self, batch: "list[_Asked]", *, whole: bool) -> bytes:
+    def _deadline_of(self, batch: "list[QueuedChecks]") -> float:
+        """Return the deadline of the check that has waited longest."""
+        return batch[0][3] + self._budget
+
+    def _packed(self, batch: "list[QueuedChecks]", *, whole: bool) -> bytes:
         """Return the command for a batch in the wire protocol."""
         command = words(batch, whole=whole)
         tenants = [asked[4] for asked in batch]
@@ -175,10 +185,9 @@ class SharedCounters:
             self._under_way = batch
             self._fail(fault_of(str(answer)))
 
-    def _told(self, batch: "list[_Asked]", answer: list[Any]) -> None:
+    def _told(self, batch: "list[QueuedChecks]", answer: list[Any]) -> None:
         """Pass the results of a call to its checks."""
-        size = 1 + sum(1 + 2 * len(asked[0]) for asked in batch)
-        if len(answer) != size or set(map(type, answer)) != {int}:
+        if not is_valid_answer(batch, answer):
             self._under_way = batch
             self._fail(StoreFault.ANSWER)
             return
@@ -221,8 +230,8 @@ class SharedCounters:
         now = self._loop.time()
         if now < self._due:
             self._timer = self._loop.call_at(self._due, self._look)
-        elif now < self._due + _GRACE:
-            self._timer = self._loop.call_later(_GRACE, self._look)
+        elif now < self._due + GRACE:
+            self._timer = self._loop.call_later(GRACE, self._look)
         else:
             self._fail(StoreFault.LATE)
 
@@ -232,9 +241,8 @@ class SharedCounters:
         The checks in progress may still be charged, so they count as charged.
         """
         connection, self._connection = self._connection, None
-        self._counters.store_faults[fault] += 1
-        self._counters.store_away = 1
         self.breaker.open(fault, self._loop.time())
+        self._record(fault)
         left = (self._under_way or []) + self._queue
         self._under_way, self._queue = None, []
         self._queued = FairShare()
@@ -245,13 +253,19 @@ class SharedCounters:
         for _, then, context, _, _ in left:
             self._call(then, context, BROKEN, ())
 
+    def _record(self, fault: StoreFault | None) -> None:
+        """Update the metrics after a fault, or after the breaker has closed."""
+        if fault is not None:
+            self._counters.store_faults[fault] += 1
+        self._counters.store_away = int(not self.breaker.closed)
+
     # ---- the store's life ----
 
     async def _live(self) -> None:
         breaker = self.breaker
         while True:
             try:
-                async with asyncio.timeout(_CONNECT_SECONDS):
+                async with asyncio.timeout(self._connect_timeout):
                     connection = await store_places.connect(self._places, self._tag)
                 try:
                     await self._try_out(connection)
@@ -265,48 +279,55 @@ class SharedCounters:
             else:
                 self._begin(connection)
                 await self._lost.wait()
-                _log.warning("the store of the counters is lost: %s", breaker.fault)
+                _log.warning("the store of the %s is lost: %s", self._purpose, breaker.fault)
                 delay = breaker.delay()
             # Not all gateways at once.
             await asyncio.sleep(delay * random.uniform(0.8, 1.2))
 
     async def _try_out(self, connection: StoreConnection) -> None:
         """Make a trial charge. The breaker closes only after a successful charge in time."""
-        async with asyncio.timeout(_CONNECT_SECONDS):
+        async with asyncio.timeout(self._connect_timeout):
             await connection.call("SCRIPT", "LOAD", SCRIPT)
         trial = (f"{self.prefix}trial", 1 << 30, SECOND, 1, 0)
-        async with asyncio.timeout(self._budget + _GRACE):
-            answer = await connection.call(*words([((trial,), _nobody, None, 0.0, "")]))
+        async with asyncio.timeout(self._budget + GRACE):
+            answer = await connection.call(*words([((trial,), ignore_answer, None, 0.0, "")]))
         if not isinstance(answer, list) or len(answer) != 4 or answer[1] != 0:
             raise StoreError(StoreFault.ANSWER, "a trial is answered by something else")
 
     def _not_there(self, fault: StoreFault, text: str) -> float:
-        self._counters.store_faults[fault] += 1
         if self.breaker.fault is not fault:
-            _log.warning("the store of the counters cannot be asked (%s): %s", fault, text)
+            _log.warning("the store of the %s cannot be asked (%s): %s", self._purpose, fault, text)
         self.breaker.open(fault, self._loop.time())
+        self._record(fault)
         self.tried.set()
         return self.breaker.delay()
 
     def _begin(self, connection: StoreConnection) -> None:
-        _log.info("the store of the counters is there")
+        _log.info("the store of the %s is there", self._purpose)
         self._lost.clear()
         self._offset = None
         self._connection = connection
         connection.on_lost = self._fail
         self.breaker.close(self._loop.time())
-        self._counters.store_away = 0
+        self._record(None)
         self.tried.set()
+        self._flush()
 
 
-_Asked = tuple[Sequence[Check], Then, object, float, str]
+QueuedChecks = tuple[Sequence[Check], Then, object, float, str]
 
 
-def _nobody(context: object, wait: int, results: Sequence[int]) -> None:
-    """Ignore the answer of a trial."""
+def ignore_answer(context: object, wait: int, results: Sequence[int]) -> None:
+    """Ignore the answer to checks that nobody waits for."""
 
 
-def words(batch: "Sequence[_Asked]", *, whole: bool = False) -> list[Any]:
+def is_valid_answer(batch: Sequence[QueuedChecks], answer: list[Any]) -> bool:
+    """Return whether an answer has the numbers that `window.lua` returns for a batch."""
+    size = 1 + sum(1 + 2 * len(asked[0]) for asked in batch)
+    return len(answer) == size and set(map(type, answer)) == {int}
+
+
+def words(batch: "Sequence[QueuedChecks]", *, whole: bool = False) -> list[Any]:
     """Return the command for a batch: EVALSHA with the digest, or EVAL with the `whole` script."""
     keys: list[str] = []
     numbers: list[int] = []

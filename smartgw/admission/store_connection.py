@@ -77,6 +77,11 @@ class StoreConnection(asyncio.Protocol):
         self._waiting.append(answered)
         self._transport.write(command)
 
+    def redirect(self, answered: Answered) -> None:
+        """Pass the answers that are still outstanding to `answered` instead."""
+        for index in range(len(self._waiting)):
+            self._waiting[index] = answered
+
     async def call(self, *words: str | bytes | int) -> object:
         """Send a command and return its answer. Only for the setup of a connection.
 

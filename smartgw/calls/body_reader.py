@@ -29,6 +29,7 @@ _FILES: Final = frozenset(
     (
         *(b"image", b"image_url", b"input_image", b"input_audio", b"audio_url", b"input_video"),
         *(b"video_url", b"file", b"input_file", b"document", b"computer_screenshot"),
+        b"image_generation_call",
     )
 )
 """Values of `type` that objects with a file have."""

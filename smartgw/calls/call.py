@@ -5,6 +5,7 @@ from typing import Final
 from smartgw.callers.consumer import Consumer
 from smartgw.callers.terms import AppTerms, TokenWeights, UnitBudgets
 from smartgw.calls.caller_budgets import CallerBudgets
+from smartgw.calls.cap_refusal import HeldRefusal
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.operations import CallFormat
 from smartgw.calls.plan import CallPlan
@@ -26,6 +27,10 @@ class MeteredCall:
         body: the body of a call of a model, until its answer begins.
         room: the bytes that it has of the room for held bodies.
         plan: what the host gets instead of the client's members.
+        renamed: the model that the host gets in a call with a fixed price, or None.
+        refits: how often the gateway's cap was lowered to fit the remaining budget.
+        corrections: how often the call was sent again because a host refused that cap.
+        refusal: the error response of a host while it is held back, or None.
         pointer: the JSON pointer of the member that is wrong in a refused call.
         asked: budgets are being charged.
         paid: another cluster charged the fixed price before the request failed over.
@@ -40,6 +45,7 @@ class MeteredCall:
     __slots__ = (
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
         *("paid", "room", "settled", "taken", "terms", "units", "usage", "whole"),
+        *("corrections", "refits", "refusal", "renamed"),
     )
 
     def __init__(
@@ -54,6 +60,10 @@ class MeteredCall:
         self.paid = False
         self.room = 0
         self.plan: CallPlan | None = None
+        self.renamed: str | None = None
+        self.refits = 0
+        self.corrections = 0
+        self.refusal: HeldRefusal | None = None
         self.pointer = ""
         self.charged: CallerBudgets | None = None
         self.taken = 0
@@ -68,8 +78,8 @@ class MeteredCall:
 
     @property
     def most(self) -> int | None:
-        """The units that any call may reserve, or None."""
-        return self.budget.smallest
+        """The units that this call may reserve, or None."""
+        return self.units if self.refits else self.budget.smallest
 
     def passing(self, payload: bytes) -> bytes:
         """Read a part of the answer. Return what the client gets now."""

@@ -1,5 +1,6 @@
 """The budgets of one caller at one app (contract 14.11)."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from smartgw.admission.budgets import Budget
@@ -45,6 +46,20 @@ class CallerBudgets:
                 seconds = _MINUTE if refills else _DAY
                 self.policies.append(LimitPolicy(name, limit, seconds, prefix))
         self.budgets = tuple(budgets)
+
+    def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
+        """Return the units left in the emptiest bucket, or of the day. None if there is none.
+
+        Args:
+            results: the results of a charge, two numbers for each budget.
+            refills: whether to look at the buckets rather than the day.
+        """
+        left = [
+            budget.limit - results[2 * index]
+            for index, budget in enumerate(self.budgets)
+            if budget.refills == refills
+        ]
+        return min(left) if left else None
 
     def charge(self, units: int) -> tuple[Budget, ...]:
         """Return the budgets for a call that costs so many units."""

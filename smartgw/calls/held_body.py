@@ -28,11 +28,15 @@ class HeldBody:
     Attributes:
         parts: the body.
         size: its length in bytes.
+        content_type: the header as the client sent it, before any plugin changed it.
     """
 
-    __slots__ = ("_at", "_is_json", "_reader", "_unread", "parts", "size")
+    __slots__ = ("_at", "_is_json", "_reader", "_unread", "content_type", "parts", "size")
 
-    def __init__(self, *, is_json: bool = True, layout: Layout = PLAIN) -> None:
+    def __init__(
+        self, *, is_json: bool = True, layout: Layout = PLAIN, content_type: bytes = b""
+    ) -> None:
+        self.content_type = content_type
         self.parts: list[bytes] = []
         self.size = 0
         self._is_json = is_json
@@ -130,6 +134,10 @@ class HeldBody:
             parts += [*self._cut(done, last), (", " if known else "").encode() + added.encode()]
             done = last
         return [*parts, *self._cut(done, self.size)]
+
+    def spliced(self, start: int, end: int, data: bytes) -> list[bytes]:
+        """Return the body with `data` in place of a range of bytes."""
+        return [*self._cut(0, start), data, *self._cut(end, self.size)]
 
     def _cut(self, start: int, end: int) -> list[bytes]:
         """Return the parts of a range. Most of them are not copied."""

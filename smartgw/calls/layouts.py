@@ -110,6 +110,8 @@ _RESPONSES_ITEM: Final = Layout(
             item=_RESPONSES_PART,
             carriers={"computer_screenshot": "image_url"},
         ),
+        "outputs": Layout(item=Layout({"url": _DATA}, carriers={"image": "url"})),
+        "result": _DATA,
     },
     carriers={
         "": "content",
@@ -117,6 +119,8 @@ _RESPONSES_ITEM: Final = Layout(
         "function_call_output": "output",
         "custom_tool_call_output": "output",
         "computer_call_output": "output",
+        "code_interpreter_call": "outputs",
+        "image_generation_call": "result",
     },
 )
 

@@ -34,6 +34,7 @@ class CallFormat:
         cached: where `usage` has the cached part of the input.
         batch: fields that may list several inputs, each of which is processed separately.
         query: the field that is processed again with each of these inputs.
+        allows_zero_cap: a cap of 0 is valid, and only processes the prompt.
     """
 
     name: str
@@ -48,6 +49,7 @@ class CallFormat:
     style: EventStyle = EventStyle.CHAT
     batch: tuple[str, ...] = ()
     query: str = ""
+    allows_zero_cap: bool = False
 
 
 _CACHED: Final = ("prompt_tokens_details", "cached_tokens")
@@ -72,6 +74,7 @@ FORMATS: Final = {
             output="completion_tokens",
             cached=_CACHED,
             batch=("prompt", "prompt_embeds"),
+            allows_zero_cap=True,
         ),
         CallFormat(
             "responses",
@@ -93,6 +96,7 @@ FORMATS: Final = {
             more=_CACHES,
             cached=_CACHES[1:],
             style=EventStyle.MESSAGES,
+            allows_zero_cap=True,
         ),
         CallFormat("embeddings", layouts.EMBEDDINGS, batch=("input",)),
         CallFormat("rerank", layouts.RERANK, batch=("documents", "texts"), query="query"),
@@ -161,6 +165,12 @@ def find_rewritten(
     if isinstance(requested, int) and isinstance(served, int):
         return max(requested, served)
     return requested
+
+
+def takes_model(target: bytes) -> bool:
+    """Return whether an operation with a fixed price is known to have a `model` field."""
+    path = target.partition(b"?")[0]
+    return path in _COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
 def model_in(terms: AppTerms, target: bytes) -> str | None:

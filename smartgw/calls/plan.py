@@ -1,7 +1,7 @@
 """Decides what a call of a model reserves, and what the host is asked for (14.12 to 14.15)."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smartgw.callers.terms import CAPS, LlmTerms, TokenWeights
@@ -14,6 +14,8 @@ ANSWERS: Final = range(1, 129)
 """Answers that a call may ask for."""
 _COMPLETION: Final = 16
 """Tokens of output that hosts give to `completions` without a cap."""
+_USEFUL_CAP: Final = 256
+"""Tokens below which a call waits for its budget to refill, instead of getting a shorter answer."""
 _THOUSANDTHS: Final = 1_000
 _INPUT_TOKENS: Final = 3
 """Special tokens that an engine adds to each input of a batch."""
@@ -38,6 +40,8 @@ class CallPlan:
         asks_cap: the cap is the gateway's.
         hides_usage: the client has not asked for the usage that the host is asked for.
         answers: how many answers the host generates, for all prompts together.
+        cap_field: the field that has the gateway's cap, empty if the cap is the client's.
+        min_cap: the lowest value to which the gateway may reduce its cap.
     """
 
     prompt: int
@@ -47,6 +51,8 @@ class CallPlan:
     asks_cap: bool = False
     hides_usage: bool = False
     answers: int = 1
+    cap_field: str = ""
+    min_cap: int = 1
 
 
 def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
@@ -78,7 +84,8 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
     other_limit = 0
     per_input = 1
     for path, name, value in _output_fields(body):
-        number = _whole(path, value, _RANGES[name])
+        may_be_zero = call.allows_zero_cap and path in call.caps
+        number = _whole(path, value, range(CAPS.stop) if may_be_zero else _RANGES[name])
         if name in ANSWER_COUNTS:
             per_input = max(per_input, number)
         elif path in call.caps:
@@ -86,20 +93,67 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
         else:
             other_limit = max(other_limit, number)
     answers = inputs * per_input
+    cap_field = ""
     if caps:
         cap = max(*caps, other_limit)
     else:
         cap = _COMPLETION if call.name == "completions" else terms.output
-        price = answers * weights.output
-        if most is not None and price:
-            # So that the first call fits.
-            cap = min(cap, max(1, (most * _THOUSANDTHS - prompt * weights.input) // price))
-        cap = max(cap, other_limit)
-        changes[call.cap or terms.cap] = cap
+        if most is not None:
+            cap = _affordable(weights, prompt, answers, cap, most)
+        cap = max(1, cap, other_limit)
+        cap_field = call.cap or terms.cap
+        changes[cap_field] = cap
     reserved = cost(weights, prompt, 0, cap * answers)
     return CallPlan(
-        prompt, cap, reserved, changes, asks_cap=not caps, hides_usage=hides, answers=answers
+        prompt,
+        cap,
+        reserved,
+        changes,
+        asks_cap=not caps,
+        hides_usage=hides,
+        answers=answers,
+        cap_field=cap_field,
+        min_cap=max(1, other_limit),
     )
+
+
+def with_cap(planned: CallPlan, cap: int) -> CallPlan:
+    """Return a plan with a lower value for the gateway's cap, and the same reservation."""
+    return replace(planned, cap=cap, changes={**planned.changes, planned.cap_field: cap})
+
+
+def fit_remaining(
+    planned: CallPlan, weights: TokenWeights, *, day: int | None, minute: int | None
+) -> CallPlan | None:
+    """Return a plan whose cap fits what is left of the budgets, or None if no lower cap helps.
+
+    Args:
+        planned: a plan with the gateway's cap, whose reservation was refused.
+        day: the units left of the daily budget, or None without one.
+        minute: the units left in the emptiest bucket, or None without one.
+    """
+    cap = planned.cap
+    assert cap is not None
+    if day is not None:
+        cap = _affordable(weights, planned.prompt, planned.answers, cap, day)
+    if minute is not None:
+        # A bucket refills constantly. If any cap were good enough, a caller above its rate would
+        # get answers of a few tokens and never see a 429.
+        lower = _affordable(weights, planned.prompt, planned.answers, cap, minute)
+        if lower >= max(planned.min_cap, min(_USEFUL_CAP, cap // 4)):
+            cap = lower
+    if cap < planned.min_cap or cap == planned.cap:
+        return None
+    reserved = cost(weights, planned.prompt, 0, cap * planned.answers)
+    return replace(with_cap(planned, cap), reserved=reserved)
+
+
+def _affordable(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:
+    """Return the highest cap up to `cap` that costs at most `units`. It may be 0 or less."""
+    price = answers * weights.output
+    if not price:
+        return cap
+    return min(cap, (units * _THOUSANDTHS - prompt * weights.input) // price)
 
 
 def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmTerms, inputs: int) -> int:

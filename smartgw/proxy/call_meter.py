@@ -16,15 +16,15 @@ from smartgw.admission.shared_counters import BROKEN
 from smartgw.admission.sharing import holder_of
 from smartgw.admission.span import SECOND
 from smartgw.callers.consumer import may_ask
-from smartgw.callers.terms import OPEN, AppProtocol
+from smartgw.callers.terms import OPEN, AppProtocol, LlmTerms
 from smartgw.calls.body_reader import BadCall
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.held_body import STEP, HeldBody
 from smartgw.calls.layouts import PLAIN
-from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of
-from smartgw.calls.plan import plan
-from smartgw.calls.requested_model import is_form, requested_model
+from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of, takes_model
+from smartgw.calls.plan import fit_remaining, plan
+from smartgw.calls.requested_model import is_form, requested_model, with_model
 from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
 from smartgw.capacity import CapacityLimit
@@ -47,6 +47,8 @@ _CONTINUE: Final = 100
 _EVENTS: Final = b"text/event-stream"
 _MAX_FIELDS: Final = 1_000
 """Fields of a query. One with more could name anything."""
+_MAX_REFITS: Final = 3
+"""Further charges of one call, while concurrent calls keep taking what is left."""
 _OTHER_MODEL: Final = "the key does not allow this model"
 
 
@@ -95,7 +97,8 @@ class CallMeter:
             return None
         if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
             return _bad(exchange, BadCall("a query cannot name the model"))
-        if call.format is None and terms.catalogue is None and not _hides_model(exchange):
+        needs_model = terms.catalogue is not None or _hides_model(exchange)
+        if call.format is None and not needs_model and not _renames(request, terms.llm):
             return None
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
@@ -132,7 +135,7 @@ class CallMeter:
     async def look(self, exchange: Exchange, call: MeteredCall) -> list[dict[str, object]] | None:
         """Return what is left of the budgets of a call, None if nobody can say that."""
         budgets = self._budgets(exchange, call).charge(0)
-        told = await self._meter.charge(budgets) if budgets else Charged(())
+        told = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
         if not isinstance(told, Charged):
             return None
         return [
@@ -142,9 +145,10 @@ class CallMeter:
 
     def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
         """Begin to hold the body of a call."""
-        is_json = call.format is not None or not is_form(content_type(exchange.request))
+        media_type = content_type(exchange.request)
+        is_json = call.format is not None or not is_form(media_type)
         layout = PLAIN if call.format is None else call.format.layout
-        call.body = HeldBody(is_json=is_json, layout=layout)
+        call.body = HeldBody(is_json=is_json, layout=layout, content_type=media_type)
         call.holding = True
         early, exchange.pending = exchange.pending or (), None
         for part in early:
@@ -242,10 +246,11 @@ class CallMeter:
         try:
             if body.size or call.format is not None:
                 body.finish()
-            if catalogue is not None or (consumer is not None and consumer.is_limited):
+            is_limited = consumer is not None and consumer.is_limited
+            if catalogue is not None or is_limited or call.format is None:
                 default = llm.model if catalogue is None else catalogue.default
-                asked = requested_model(body, content_type(exchange.request), default)
-                if catalogue is None and call.format is not None:
+                asked = requested_model(body, body.content_type, default)
+                if catalogue is None:
                     asked = llm.model or asked
                 if not may_ask(consumer, asked):
                     exchange.detail = _OTHER_MODEL
@@ -258,6 +263,8 @@ class CallMeter:
             if call.format is not None:
                 call.plan = plan(call.format, body, llm, call.most)
                 call.units = call.plan.reserved
+            elif body.size:
+                call.renamed = llm.model
         except BadCall as error:
             return _bad(exchange, error)
         return None
@@ -278,7 +285,10 @@ class CallMeter:
         if not known.budgets:
             return True
         call.charged = known
-        told = self._meter.begin(known.charge(call.units), self._told, exchange)
+        return self._charge(exchange, call, known)
+
+    def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
+        told = self._meter.begin(budgets.charge(call.units), self._told, exchange)
         return told is not None and self._judge(exchange, call, told[0], told[1])
 
     def _budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
@@ -324,6 +334,9 @@ class CallMeter:
         if not wait:
             call.taken = self._meter.now
             return True
+        if _refit(call, call.charged, results):
+            self._meter.retract_refusal()
+            return self._charge(exchange, call, call.charged)
         exchange.wait = -(-wait // SECOND)
         units = counted(call.units, "unit")
         exchange.detail = f"the call needs {units}; its budgets have room in {exchange.wait} s"
@@ -382,9 +395,16 @@ def for_host(
 ) -> tuple[RequestHead, list[bytes] | None]:
     """Return the head and the body of a call as its host gets them (14.14)."""
     call.attempts += 1
-    if call.body is None or call.plan is None:
+    call.refusal = None
+    if call.body is None:
         return request, pending
-    pending = call.body.changed(call.plan.changes) if call.plan.changes else pending
+    if call.plan is not None:
+        pending = call.body.changed(call.plan.changes) if call.plan.changes else pending
+    elif call.renamed is not None:
+        add = takes_model(request.target)
+        pending = with_model(call.body, call.renamed, add=add)
+    else:
+        return request, pending
     size = sum(map(len, pending or ()))
     lines = [_sized(line, size) for line in request.lines if _name(line) != b"accept-encoding"]
     # Its usage has to be read.
@@ -393,6 +413,38 @@ def for_host(
     if head.length != CHUNKED:
         head.length = size
     return head, pending
+
+
+def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:
+    """Lower the gateway's cap after a refused charge. Return whether to charge again (14.14)."""
+    planned = call.plan
+    llm = call.terms.llm
+    if planned is None or llm is None or not planned.asks_cap or call.refits >= _MAX_REFITS:
+        return False
+    fitted = fit_remaining(
+        planned,
+        llm.weights,
+        day=budgets.remaining(results, refills=False),
+        minute=budgets.remaining(results, refills=True),
+    )
+    if fitted is None:
+        return False
+    call.refits += 1
+    call.plan = fitted
+    call.units = fitted.reserved
+    return True
+
+
+def _renames(request: RequestHead, llm: LlmTerms) -> bool:
+    """Return whether `llm.model` has to be put into a body with a fixed price (14.14)."""
+    if llm.model is None or request.length == 0:
+        return False
+    media_type = content_type(request).partition(b";")[0].strip().lower()
+    # curl sends JSON as a URL-encoded form unless it is told otherwise.
+    mislabeled = media_type in (b"", b"application/x-www-form-urlencoded")
+    if mislabeled:
+        return takes_model(request.target)
+    return media_type == b"application/json" or is_form(media_type)
 
 
 def _name(line: bytes) -> bytes:

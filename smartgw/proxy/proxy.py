@@ -9,6 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.callers.credentials import SUBPROTOCOLS
+from smartgw.calls import cap_refusal
+from smartgw.calls.call import MeteredCall
 from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, shed
 from smartgw.field_names import without_names
@@ -239,6 +241,8 @@ class Proxy(ExchangeHandler):
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         if exchange.routed is not None:
             exchange.routed.held = None
+        if exchange.call is not None:
+            exchange.call.refusal = None
         if exchange.link is not None:
             exchange.link.failed(exchange.app_id)
         if exchange.status:
@@ -269,6 +273,38 @@ class Proxy(ExchangeHandler):
             exchange.began = True
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        call = exchange.call
+        if call is not None and _may_refuse_cap(exchange, call, head):
+            call.refusal = cap_refusal.HeldRefusal(head)
+            self._hold_refusal(exchange, call, payload, done)
+        else:
+            self._reply(exchange, head, payload, done)
+
+    def _hold_refusal(
+        self, exchange: Exchange, call: MeteredCall, payload: bytes, done: bool
+    ) -> None:
+        """Collect an error response. If the gateway's cap caused it, correct the call (14.14)."""
+        refusal = call.refusal
+        assert refusal is not None
+        assert call.plan is not None
+        refusal.body += payload
+        fits = len(refusal.body) <= cap_refusal.MAX_BYTES
+        if fits and not done:
+            return
+        call.refusal = None
+        plan = cap_refusal.corrected(call.plan, refusal.body, call.corrections) if fits else None
+        if plan is None:
+            if done and refusal.head.length < 0:
+                refusal.head.length = len(refusal.body)
+                refusal.head.lines.append(b"Content-Length: %d" % len(refusal.body))
+            self._reply(exchange, refusal.head, refusal.body, done)
+            return
+        call.plan = plan
+        call.corrections += 1
+        call.attempts -= 1
+        self.router.resend(exchange)
+
+    def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         if not self.router.is_answer(exchange, head):
             return
         if exchange.vhost is self.router.own_vhost:
@@ -380,11 +416,15 @@ class Proxy(ExchangeHandler):
         return payload
 
     def reply_body(self, exchange: Exchange, payload: bytes) -> None:
+        call = exchange.call
+        if call is not None and call.refusal is not None:
+            self._hold_refusal(exchange, call, payload, False)
+            return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
             routed.held.parts.append(payload)
             return
-        if exchange.call is not None and not (payload := exchange.call.passing(payload)):
+        if call is not None and not (payload := call.passing(payload)):
             return
         if routed is not None and routed.encoder is not None:
             payload = routed.encoder.feed(payload)
@@ -398,6 +438,9 @@ class Proxy(ExchangeHandler):
         nominated: frozenset[bytes] = frozenset(),
     ) -> None:
         """End the response. Only clients that accept trailers get them (RFC 9110 6.5.1)."""
+        if exchange.call is not None and exchange.call.refusal is not None:
+            self._hold_refusal(exchange, exchange.call, b"", True)
+            return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
             routed.held.end = trailers, nominated
@@ -638,3 +681,10 @@ class Proxy(ExchangeHandler):
     def _cut(self, exchange: Exchange) -> None:
         exchange.downstream.reset()
         self.settle(exchange)
+
+
+def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
+    """Return whether a local host may be refusing the output cap that the gateway added."""
+    if call.plan is None or not call.plan.asks_cap or head.status not in cap_refusal.STATUSES:
+        return False
+    return exchange.forward is None and not exchange.began and call.body is not None

@@ -10,6 +10,7 @@ import time
 from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from smartgw.admission.budget_counters import BudgetCounters
 from smartgw.admission.callers import caller_of
 from smartgw.admission.limit_fields import LimitFields, LimitPolicy
 from smartgw.admission.meter import Meter
@@ -111,6 +112,7 @@ class Limits:
         self.store = self.meter.store = store
         if store is not None:
             store.start()
+            self.meter.app_store = BudgetCounters(store)
         self._tidy()
 
     async def store_tried(self) -> None:
@@ -124,6 +126,8 @@ class Limits:
             self._timer.cancel()
         if self.store is not None:
             await self.store.stop()
+        if self.meter.app_store is not None:
+            await self.meter.app_store.stop()
 
     def _tidy(self) -> None:
         self._tables.tidy(_ns() // 1000)

@@ -531,6 +531,13 @@ class Router:
         else:
             self._handler.give_up(exchange, why)
 
+    def resend(self, exchange: Exchange) -> None:
+        """Send a corrected call to the host that has just refused it (14.14)."""
+        pool = exchange.link
+        assert pool is not None
+        self._take_back(exchange)
+        self._give(exchange, pool)
+
     def _peer_answers(self, exchange: Exchange, head: ResponseHead) -> bool:
         course = exchange.course
         assert course is not None

@@ -14,6 +14,7 @@ PACKAGES = {
 DOES_IO = {
     "smartgw.__main__",
     "smartgw.transport",
+    "smartgw.admission.budget_counters",
     "smartgw.admission.meter",
     *("smartgw.admission.shared_counters", "smartgw.admission.store_connection"),
     "smartgw.admission.store_places",

@@ -100,6 +100,64 @@ def test_calls_that_no_host_hears_of(
     assert seen(host) == []
 
 
+@pytest.mark.parametrize("chunked", [False, True])
+def test_the_added_cap_fits_the_models_context(metered: Metered, chunked: bool) -> None:
+    """14.14: a refused cap is corrected. Other errors reach the client as they are, at once."""
+    large = b"x" * 10_000
+
+    def vllm(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        call = json.loads(request.body)
+        if "error" in call:
+            error = call["error"].encode()
+        elif call["max_tokens"] > 96:
+            error = b"maximum context length is 4096 tokens and your request has 4000 input tokens"
+        else:
+            usage = b'{"usage": {"prompt_tokens": 4000, "completion_tokens": 96}}'
+            connection.reply(usage, "200 OK", "Content-Type: application/json")
+            return
+        if chunked:
+            connection.send(b"HTTP/1.1 400 Bad Request\r\nTransfer-Encoding: chunked\r\n\r\n")
+            for part in (error[:5], error[5:], b""):
+                connection.send(b"%x\r\n%b\r\n" % (len(part), part))
+        else:
+            connection.reply(error, "400 Bad Request")
+
+    host = metered.app(each(vllm))
+    fitted = metered.call(host, HI)
+    assert (fitted.status, fitted.one("x-smartgw-output-cap")) == (200, "96")
+    assert [json.loads(request.body)["max_tokens"] for request in seen(host)] == [4096, 96]
+    assert costs(metered, fitted) == [(4176, 4096)]
+    assert metered.call(host, {**HI, "max_tokens": 97}).status == 400
+    for error in (b"unknown role", large):
+        refused = metered.call(host, {"error": error.decode()})
+        assert (refused.status, refused.body) == (400, error)
+    assert len(seen(host)) == 5
+
+
+def test_the_upstream_model_is_put_into_every_operation(metered: Metered) -> None:
+    """14.14: `llm.model` also applies to forms and to operations with a fixed price."""
+
+    def accept(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.reply()
+
+    paths = dict.fromkeys(("POST /v1/audio/transcriptions", "POST /v1/audio/speech"), 5)
+    host = metered.app(each(accept), llm={"model": "org/large", "paths": paths})
+    form = b'--x\r\nContent-Disposition: form-data; name="model"\r\n\r\n%b\r\n--x--\r\n'
+    form_type = "Content-Type: multipart/form-data; boundary=x"
+    answers = [
+        metered.call(host, form % b"m", "/v1/audio/transcriptions", form_type),
+        metered.call(host, HI, "/v1/audio/speech", "Content-Type: application/json"),
+        metered.call(host, HI, "/v1/messages/count_tokens"),
+        metered.call(host, b"RIFF", "/v1/audio/transcriptions", "Content-Type: audio/wav"),
+    ]
+    assert [answer.status for answer in answers] == [200] * 4
+    renamed = json.dumps({**HI, "model": "org/large"}).encode()
+    bodies = [form % b"org/large", renamed, renamed, b"RIFF"]
+    assert [request.body for request in seen(host)] == bodies
+
+
 def test_a_compressed_call(metered: Metered) -> None:
     """14.15: what the gateway would have to unpack is refused."""
     host = metered.app()

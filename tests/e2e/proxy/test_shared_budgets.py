@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.budget_gateway import CHAT, Metered
+from tests.support.budget_gateway import CHAT, Metered, left_of
 from tests.support.gateway import Gateway, wait_until
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, each
@@ -80,3 +81,40 @@ def test_without_the_store(metered: Metered, valkey: Valkey) -> None:
     assert len(host.upstream.requests) == seen
     valkey.start()
     wait_until(lambda: gateway.ask(host.hostname, "/v1/models").status == 200, what="the store")
+
+
+def test_the_added_cap_fits_what_is_left_of_the_day(metered: Metered) -> None:
+    """14.14: a daily budget below the default cap can be used up."""
+
+    def costly(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        output = min(1_500, json.loads(request.body)["max_tokens"])
+        usage = {"usage": {"prompt_tokens": 64, "completion_tokens": output}}
+        connection.reply(json.dumps(usage).encode(), "200 OK", "Content-Type: application/json")
+
+    host = metered.app(each(costly), budget={"day": 4_000})
+    for left in (4_000, 2_436, 872):
+        wait_until(lambda n=left: metered.left(host, "caller-day") == n, what="the settlement")  # type: ignore[misc]
+        answer = metered.call(host, {})
+        assert (answer.status, answer.one("x-smartgw-output-cap")) == (200, str(left - 64))
+    assert metered.call(host, {}).status == 429
+
+
+def test_a_call_that_redis_charged_too_late_costs_nothing(metered: Metered, valkey: Valkey) -> None:
+    """14.16, 14.21: the call gets 503 while Redis is paused, and its charge is refunded."""
+    host = metered.app(budget={"day": DAY})
+    wait_until(lambda: metered.gateway.ask(host.hostname, "/v1/models").status == 200, what="Redis")
+    valkey.freeze()
+    try:
+        refused = metered.call(host, CALL)
+    finally:
+        valkey.thaw()
+    assert refused.status == 503
+    assert [request.method for request in host.upstream.requests] == ["GET"]
+
+    def refunded() -> bool:
+        answer = metered.gateway.ask(host.hostname, "/v1/models")
+        served = len(host.upstream.requests)
+        return answer.status == 200 and left_of(answer, "caller-day") == DAY - served
+
+    wait_until(refunded, what="the refund")

@@ -1,0 +1,94 @@
+"""14.16, 14.21: budgets wait for a slow Redis, and a rejected call costs nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from smartgw.admission.budget_counters import BudgetCounters
+from smartgw.admission.budgets import Budget, Charged, ChargeOutcome, Unavailable
+from smartgw.admission.meter import Meter
+from smartgw.admission.span import Span
+from smartgw.admission.table import Table
+from tests.support.servers import PATIENCE, Valkey
+from tests.support.shared_counters import Asker, asking, at
+from tests.support.state_stores import until
+
+DAY = 100_000
+
+
+@pytest.fixture
+def server() -> Iterator[Valkey]:
+    with Valkey() as server:
+        yield server
+
+
+@contextlib.asynccontextmanager
+async def metering(server: Valkey, timeout: float) -> AsyncIterator[tuple[Meter, Asker]]:
+    async with asking(at(server), budget=0.05) as asker:
+        meter = Meter(Table(Span.of(60), 1_000), asker.counters)
+        meter.store = asker.shared
+        meter.app_store = BudgetCounters(asker.shared, timeout)
+        try:
+            yield meter, asker
+        finally:
+            await meter.app_store.stop()
+
+
+def budgets(units: int) -> list[Budget]:
+    return [Budget(("caller-day", "chat", "key"), DAY, None, units, tenant="acme")]
+
+
+async def charge(meter: Meter, units: int) -> ChargeOutcome:
+    return await meter.charge(budgets(units), of_app=True)
+
+
+async def until_used(meter: Meter, units: int) -> None:
+    async with asyncio.timeout(PATIENCE):
+        while True:
+            found = await charge(meter, 0)
+            if isinstance(found, Charged) and found.left[0].remaining == DAY - units:
+                return
+            await asyncio.sleep(0.01)
+
+
+async def test_a_charge_outlasts_the_timeout_of_rate_limits(server: Valkey) -> None:
+    async with metering(server, PATIENCE) as (meter, asker):
+        server.freeze()
+        before = asyncio.create_task(charge(meter, 100))
+        asker.ask("caller")
+        await until(lambda: not asker.up)
+        after = asyncio.create_task(charge(meter, 20))
+        await asyncio.sleep(0)
+        server.thaw()
+        assert isinstance(await before, Charged)
+        assert isinstance(await after, Charged)
+        await until_used(meter, 120)
+
+
+async def test_a_charge_that_timed_out_is_refunded(server: Valkey) -> None:
+    async with metering(server, 0.3) as (meter, _):
+        await until_used(meter, 0)
+        meter.settle(budgets(0), 500, meter.now)
+        await until_used(meter, 500)
+        server.freeze()
+        assert isinstance(await charge(meter, 30_000), Unavailable)
+        # These find no connection. The correction waits for the next one, the charges do not.
+        rejected = await asyncio.gather(*(charge(meter, 7) for _ in range(300)))
+        assert all(isinstance(outcome, Unavailable) for outcome in rejected)
+        meter.settle(budgets(0), -400, meter.now)
+        server.thaw()
+        await until_used(meter, 100)
+
+
+async def test_a_call_does_not_wait_for_a_redis_that_is_down(server: Valkey) -> None:
+    async with metering(server, 10 * PATIENCE) as (meter, asker):
+        await until_used(meter, 0)
+        server.kill()
+        await until(lambda: not asker.up)
+        await until(lambda: meter.begin(budgets(0), lambda *_: None, None) is not None)
+        server.start()
+        await until_used(meter, 0)
