@@ -369,6 +369,7 @@ def _make_key(path: Path) -> None:
         keyfile.load(path)
     except keyfile.KeyFileError:
         path.unlink(missing_ok=True)
+        keyfile.make_folder(path)
         keyfile.generate(path)
 
 

@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -153,6 +154,15 @@ def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) 
                 assert "//mein-buro-2-2.smart-app.localhost:" in second.url(), second.log
                 assert used(demo, "mein-buro-2-2.smart-app.localhost", "two") == [USED] * 3
                 assert used(demo, "mein-buro-2.smart-app.localhost", "one") == [USED] * 3
+
+
+def test_the_first_host_may_have_an_id_of_its_own(demo: Demo, tmp_path: Path) -> None:
+    found = join.find(demo.folder)
+    assert found is not None
+    without_hosts = replace(found, folder=tmp_path)
+    member = join.join(without_hosts, apps=["named"], cluster_id=None, host_id="gpu-1", key=None)
+    assert member.key.is_relative_to(tmp_path)
+    assert member.key.exists()
 
 
 def test_it_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
