@@ -161,6 +161,8 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
         args.usage_error("--upstream-key replaces certificate verification: omit --upstream-ca")
     if (args.upstream_key or args.upstream_ca) and not https:
         args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
+    # A template counts twice, because its hostname may differ from one deployment to the next.
+    servers += [read_app_address(url.replace(ANY, "y")) for _, url in args.deployment or ()]
     if args.field_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
         args.usage_error(
             "--field-file applies to every --deployment server, so one provider's key would reach "
@@ -215,7 +217,7 @@ async def _serve(
 async def _wait_for_app(sidecar: Sidecar) -> None:
     """Wait until the app is up. The sidecar logs why it is not."""
     while True:
-        if sidecar.pool.seen.is_set() and sidecar.pool.up:
+        if sidecar.pool.seen.is_set() and sidecar.pool.ready:
             return
         await asyncio.sleep(_LOOK_SECONDS)
 

@@ -10,6 +10,7 @@ import errno
 import http.client
 import json
 import os
+import socket
 import ssl
 import sys
 import time
@@ -32,7 +33,8 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrolment import enrolment_entry
 from smartgw_hosts.sidecar.checks import health_failure, host_header_advice
-from smartgw_hosts.sidecar.options import format_pinned_key
+from smartgw_hosts.sidecar.deployments import ANY
+from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider, unverified_tls
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, AppPool, KeyMismatch, speaks_http2
@@ -103,7 +105,8 @@ class _Check:
     async def steps(self, parts: Parts) -> AsyncGenerator[CheckResult, None]:
         """Yield the result of each step. The caller stops after the first failure."""
         args = self._args
-        yield await check_app(args.provider, http2=args.http2)
+        for server in servers_of(args):
+            yield await check_app(server, http2=args.http2)
         yield check_key(args)
         try:
             agent, sidecar = parts()
@@ -286,6 +289,13 @@ class _Check:
         return CheckResult("owner", text)
 
 
+def servers_of(args: argparse.Namespace) -> list[Provider]:
+    """Return the upstream options for the app and for each named `--deployment` server."""
+    app: Provider = args.provider
+    urls = [url for name, url in args.deployment or () if name != ANY]
+    return [app, *(app.for_server(read_app_address(url)) for url in urls)]
+
+
 async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     """Check that the app accepts connections and passes its health check."""
     to = provider.address
@@ -315,6 +325,9 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     except ssl.SSLError as error:
         fault = f"the TLS handshake with {to} fails ({error.reason})"
         return CheckResult("app", fault, f"if the app has no TLS, name http://{to.authority}")
+    except socket.gaierror as error:
+        fault = f"the hostname of {to} does not resolve ({error.strerror})"
+        return CheckResult("app", fault, "correct the URL, or add the hostname to DNS")
     except PermissionError:
         return CheckResult("app", f"permission denied for {to}", "give this user access to it")
     except OSError:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.cli import CommandError
-from smartgw.cli.host_check import CheckResult, check_app, check_key, tell
+from smartgw.cli.host_check import CheckResult, check_app, check_key, servers_of, tell
 from smartgw.cli.join import label_of
 from smartgw.cli.process import cancel_on_signal
 from smartgw.installation.extras import install_command
@@ -178,7 +178,8 @@ async def _serve(args: argparse.Namespace) -> None:
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
     """Yield the result of each step to a working host. The caller stops after the first failure."""
-    yield await check_app(args.provider, http2=args.http2)
+    for server in servers_of(args):
+        yield await check_app(server, http2=args.http2)
     yield check_key(args)
     agent = _agent(args)
     for number, url in enumerate(args.tunnel):

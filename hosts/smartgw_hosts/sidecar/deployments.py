@@ -22,7 +22,8 @@ class DeploymentPool(AppPool):
 
     `servers` has the address of each deployment by its id. That of `ANY` is for all others, with
     their id in it. Calls without a server go to the app. The options in `provider` apply to every
-    server, and each server has its own health state.
+    server. Each server has its own health state: the host rejects calls for a failed server as
+    unsent, so that the gateway tries elsewhere, and stays ready as long as any server is up.
     """
 
     def __init__(
@@ -33,7 +34,13 @@ class DeploymentPool(AppPool):
         self._pools: dict[str, AppPool] = {}
         self._watches: dict[AppPool, asyncio.Task[None]] = {}
 
+    @property
+    def ready(self) -> bool:
+        # The servers behind a template are unknown until they are called, so any of them may be up.
+        return self.up or ANY in self._servers or any(pool.up for pool in self._pools.values())
+
     async def watch(self) -> None:
+        self.fails_fast = True
         try:
             for deployment in self._servers:
                 if deployment != ANY and deployment not in self._pools:
@@ -68,6 +75,8 @@ class DeploymentPool(AppPool):
             # A server from the template is first seen with a request, which must not be rejected.
             if deployment not in self._servers:
                 pool.seen.set()
+            pool.fails_fast = True
+            pool.on_change = lambda _: self.on_change(self.ready)
             self._watches[pool] = asyncio.create_task(pool.watch(), name="sidecar-deployment")
         return pool
 
@@ -102,6 +111,7 @@ def read_server(text: str) -> tuple[str, str]:
             raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY} in it")
     else:
         check_id("deployment", deployment)
+        url = url.replace(ANY, deployment)
     try:
         read_app_address(url.replace(ANY, "x"))
     except ValueError as error:

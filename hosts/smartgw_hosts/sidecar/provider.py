@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from smartgw_hosts.guard import DEPLOYMENT_FIELD
 from smartgw_hosts.http.syntax import is_token, name_as_read
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.options import AppAddress
@@ -28,6 +29,16 @@ _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
 )
 """A `..` segment, in every spelling that some server resolves."""
+_VERSIONED_BASE: Final = re.compile(r"/v[0-9][a-z0-9]*(?:/openai)?\Z")
+"""The end of a base path that includes the API version, like the `base_url` of OpenAI's clients."""
+_MODEL_REQUEST: Final = re.compile(
+    rb"POST /v1/(?:chat/completions|completions|embeddings|responses|messages|messages/count_tokens"
+    rb"|moderations|rerank|audio/(?:speech|transcriptions|translations)"
+    rb"|images/(?:generations|edits|variations))[ ?]"
+    rb"|(?:GET|HEAD) /v1/models[ ?/]"
+    rb"|[A-Z]+ /v1/responses/resp_"
+)
+"""The start of a request line of OpenAI's or Anthropic's API."""
 
 _log = logging.getLogger(__name__)
 
@@ -126,6 +137,7 @@ class Provider:
         if https and self._context is None:
             self._context = ssl.create_default_context()
         self.address: AppAddress = address
+        self._versioned_base = _VERSIONED_BASE.search(address.base_path) is not None
         self.tls = self._context if https else None
         self.own_host = self._host_header or address.authority.removesuffix(
             ":443" if https else ":80"
@@ -157,6 +169,8 @@ class Provider:
         if not self.changes_requests:
             return head
         first, *lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
+        if self._versioned_base:
+            first = _without_version(first, lines)
         if self.address.base_path:
             first = _below(self.address.base_path.encode(), first)
         kept = [first]
@@ -176,6 +190,21 @@ def unverified_tls() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
+
+
+def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:
+    """Return the request line of a model call without its `/v1`, and any other line unchanged.
+
+    Other requests keep the prefix, because a second spelling of every path would let clients bypass
+    the gateway's rules for a path.
+    """
+    method, _, rest = request_line.partition(b" ")
+    if rest.startswith(b"/v1/") and (
+        _MODEL_REQUEST.match(request_line)
+        or any(line.partition(b":")[0].lower() == DEPLOYMENT_FIELD for line in headers)
+    ):
+        return method + b" " + rest.removeprefix(b"/v1")
+    return request_line
 
 
 def _below(base_path: bytes, request_line: bytes) -> bytes:

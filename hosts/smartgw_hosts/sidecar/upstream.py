@@ -427,6 +427,8 @@ def _fault_of(error: OSError) -> str:
         return f"has no valid certificate ({error.verify_message}): {TRUST_REMEDY}"
     if isinstance(error, KeyMismatch):
         return f"{error}: if the key was replaced on purpose, update --upstream-key"
+    if isinstance(error, socket.gaierror):
+        return f"has a hostname that does not resolve ({error.strerror}): correct its URL or DNS"
     if isinstance(error, PermissionError):
         return "cannot be reached (permission denied): give this user access to it"
     refused = isinstance(error, ConnectionRefusedError)
@@ -447,7 +449,8 @@ class AppPool:
         up: the app accepts connections, as far as known, and HTTP/2 if `http2` is set. With a
             health check, it also passes that check.
         reason: why the app is not `up`, as a key of `UNREADY_REASONS`.
-        on_change: called with `up` when it or `reason` changes (contract 3.7).
+        on_change: called with `ready` when `up` or `reason` changes (contract 3.7).
+        fails_fast: reject requests while connections to the app time out. This needs `watch`.
         seen: set after the first result of `watch`.
         provider: changes the requests, or None.
         tls: None if the app is spoken to without.
@@ -469,6 +472,7 @@ class AppPool:
         self.up = True
         self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None
+        self.fails_fast = False
         self.seen = asyncio.Event()
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
@@ -480,6 +484,11 @@ class AppPool:
     def in_use(self) -> bool:
         """Whether a connection is open."""
         return bool(self._open)
+
+    @property
+    def ready(self) -> bool:
+        """Whether gateways should send requests to this host."""
+        return self.up
 
     def serving(self, request: RequestHead) -> "AppPool":
         """Return the pool of the server for this request."""
@@ -501,6 +510,8 @@ class AppPool:
         """Open a new connection. Raises OSError, including TimeoutError."""
         if self._checked and not self.up:
             raise ConnectionRefusedError("the app fails its health check")
+        if self.fails_fast and not self.up and self.reason == APP_UNRESPONSIVE:
+            raise ConnectionRefusedError("connections to the app time out")
         _, connection = await self.dial(lambda: AppConnection(self))
         return connection
 
@@ -557,7 +568,7 @@ class AppPool:
         assert self.provider is not None
         if not self.seen.is_set():
             self.up = False
-            self.on_change(False)
+            self.on_change(self.ready)
         streak = 0
         passed_before = False
         while True:
@@ -580,10 +591,10 @@ class AppPool:
                     _log.warning("app at %s %s", self._address, failure.text)
                     if self._changes_state(failure):
                         self.reason = failure.reason
-                        self.on_change(False)
+                        self.on_change(self.ready)
                 else:
                     self.up = True
-                    self.on_change(True)
+                    self.on_change(self.ready)
                 self.seen.set()
             elif streak >= CHECK_STREAK:
                 streak = 0
@@ -613,7 +624,8 @@ class AppPool:
                 self._next_probe = -math.inf
 
     async def _try(self) -> None:
-        self.keep(await self.connect())
+        _, connection = await self.dial(lambda: AppConnection(self))
+        self.keep(connection)
 
     async def _try_http2(self) -> None:
         reader = asyncio.StreamReader()
@@ -640,7 +652,7 @@ class AppPool:
             self.reason = failure.reason
             self._gone.set()
             _log.warning("app at %s %s", self._address, failure.text)
-        self.on_change(self.up)
+        self.on_change(self.ready)
 
     def keep(self, connection: AppConnection) -> None:
         if self._closed or len(self._idle) >= IDLE_CONNECTIONS:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,6 +19,7 @@ from smartgw_certs.local import new_authority
 from smartgw_hosts.sidecar import checks, upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import FieldFile, Provider
+from smartgw_hosts.tasks import end
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import Running, sidecar
 from tests.support.rules_clusters import TlsServer
@@ -159,6 +161,25 @@ def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path)
             wait_until(lambda: get(running) == 200)
 
 
+@pytest.mark.usefixtures("fast_checks")
+def test_a_host_is_ready_while_any_of_its_servers_is_up() -> None:
+    header = "x-smartgw-deployment: canary\r\n"
+    loading = each(lambda connection, _: connection.reply(b"", "503 Loading"))
+    reported: list[bool] = []
+    with closing(Upstream(loading)) as app, closing(Upstream(loading)) as canary, sidecar(
+        app.port,
+        provider=Provider(read_app_address(app.address), check="/healthz"),
+        deployments={"canary": canary.address},
+        on_app=reported.append,
+    ) as running:
+        wait_until(lambda: reported and not reported[-1])
+        canary.script = serve
+        wait_until(lambda: reported[-1] and get(running, headers=header) == 200)
+        assert get(running) == 502
+        canary.script = loading
+        wait_until(lambda: not reported[-1])
+
+
 def test_an_app_on_a_unix_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # The absolute path may be too long for a socket.
     provider = Provider(read_app_address("unix:app.sock:/base"))
@@ -194,6 +215,68 @@ def test_a_client_cannot_leave_the_base_path(target: bytes, sent: bytes) -> None
 
 
 @pytest.mark.parametrize(
+    ("base", "request_line", "sent"),
+    [
+        ("/v1", "POST /v1/chat/completions", "/v1/chat/completions"),
+        ("/v1/", "GET /v1/models?limit=1", "/v1/models?limit=1"),
+        ("/v1", "DELETE /v1/responses/resp_1", "/v1/responses/resp_1"),
+        ("/v1", "POST /chat/completions", "/v1/chat/completions"),
+        ("/api", "POST /v1/chat/completions", "/api/v1/chat/completions"),
+        ("/openai/v1", "POST /v1/audio/speech", "/openai/v1/audio/speech"),
+        ("/v1beta/openai", "POST /v1/embeddings", "/v1beta/openai/embeddings"),
+        ("/v1/account/anthropic", "POST /v1/messages", "/v1/account/anthropic/v1/messages"),
+        ("/v1", "GET /v1/models/../../admin", "/v1/models/%252E%252E/%252E%252E/admin"),
+        ("/api/v1", "GET /v1/admin", "/api/v1/v1/admin"),
+        ("/api/v1", "GET /v1/messages", "/api/v1/v1/messages"),
+    ],
+)
+def test_a_versioned_base_path_replaces_the_version_of_model_calls(
+    base: str, request_line: str, sent: str
+) -> None:
+    provider = Provider(read_app_address(f"http://127.0.0.1:1{base}"))
+    head = provider.changed(f"{request_line} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), now=0)
+    assert head.split(b" ")[1].decode() == sent
+
+
+def test_every_call_through_a_catalog_is_a_model_call() -> None:
+    provider = Provider(read_app_address("http://127.0.0.1:1/v1"))
+    head = b"POST /v1/score HTTP/1.1\r\nHost: a\r\nx-smartgw-deployment: gpu\r\n\r\n"
+    assert provider.changed(head, now=0) == head
+
+
+def test_a_hostname_that_does_not_resolve_is_reported(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    resolve = socket.getaddrinfo
+
+    def without_gpu(name: str, *args: Any, **kwargs: Any) -> object:
+        if name == "gpu.example":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(name, *args, **kwargs)
+
+    monkeypatch.setattr(socket, "getaddrinfo", without_gpu)
+    provider = Provider(read_app_address("https://gpu.example"))
+
+    async def watch_once() -> None:
+        pool = upstream.AppPool("gpu.example", 443, provider=provider)
+        watch = asyncio.create_task(pool.watch())
+        await pool.seen.wait()
+        await end(watch)
+
+    asyncio.run(watch_once())
+    assert "gpu.example:443 has a hostname that does not resolve" in caplog.text
+    assert "does not resolve" in checked(provider).text
+
+
+def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> None:
+    with closing(Upstream(serve)) as app:
+        options = "--app a --id a --key a.seed --tunnel http://127.0.0.1:1 --check"
+        canary = "canary=http://127.0.0.1:1/{id}"
+        assert cli.main(["host", app.address, "--deployment", canary, *options.split()]) == 1
+    assert "nothing takes connections at http://127.0.0.1:1/canary" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
     ("argv", "message"),
     [
         ("http://a:1/x/../y", "plain base path"),
@@ -206,6 +289,8 @@ def test_a_client_cannot_leave_the_base_path(target: bytes, sent: bytes) -> None
         ("http://a:1 --upstream-ca ca.pem", "https URL"),
         ("https://a --upstream-key abc", "sha256//"),
         ("https://a --field-file A=key --deployment b=https://b", "separate host"),
+        ("https://a --field-file A=key --deployment b=http://a", "separate host"),
+        ("https://x --field-file A=key --deployment https://{id}", "separate host"),
     ],
 )
 def test_options_that_cannot_be_honored_are_rejected(
