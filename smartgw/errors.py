@@ -59,6 +59,8 @@ class Reason(StrEnum):
     UNKNOWN_OPERATION = "unknown_operation"
     BAD_CALL = "bad_call"
     MODEL_NOT_FOUND = "model_not_found"
+    RESPONSE_NOT_FOUND = "response_not_found"
+    RESPONSE_UNAVAILABLE = "response_unavailable"
     COMPRESSED_CALL = "compressed_call"
     OVER_BUDGET = "over_budget"
     COUNTERS_UNAVAILABLE = "counters_unavailable"
@@ -265,6 +267,21 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
     ),
     Reason.MODEL_NOT_FOUND: ErrorAnswer(
         404, "Not Found", _D, "destination_not_found", "There is no model of this name here."
+    ),
+    Reason.RESPONSE_NOT_FOUND: ErrorAnswer(
+        404,
+        "Not Found",
+        _D,
+        "destination_not_found",
+        "No response with this id exists for this caller.",
+    ),
+    Reason.RESPONSE_UNAVAILABLE: ErrorAnswer(
+        503,
+        "Service Unavailable",
+        _U,
+        "destination_unavailable",
+        "The host that stores this response is unavailable. Try again later, or send the whole "
+        "conversation as input without previous_response_id.",
     ),
     Reason.COMPRESSED_CALL: ErrorAnswer(
         415,

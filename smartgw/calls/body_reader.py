@@ -33,6 +33,8 @@ _FILES: Final = frozenset(
     )
 )
 """Values of `type` that objects with a file have."""
+_ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compaction"))
+"""Values of `type` for input items that are mere references unless they have content."""
 _LONGEST_NUMBER: Final = 24
 """Characters of a 64-bit number. A longer one is measured as text."""
 
@@ -85,10 +87,13 @@ class _Open:
         child: the layout of the value that is being read.
         kind: the value of its `type` field.
         is_file: it is or refers to a file.
+        has_id, has_content: an input item has these fields, with a value other than null.
         data: bytes of file data within it, by field. None while there are none.
     """
 
-    __slots__ = ("child", "data", "is_file", "kind", "layout", "name", "names")
+    __slots__ = (
+        *("child", "data", "has_content", "has_id", "is_file", "kind", "layout", "name", "names"),
+    )
 
     def __init__(self, names: set[bytes] | None, layout: Layout) -> None:
         self.names = names
@@ -97,7 +102,15 @@ class _Open:
         self.child = layout.item or PLAIN
         self.kind = b""
         self.is_file = False
+        self.has_id = False
+        self.has_content = False
         self.data: dict[bytes, int] | None = None
+
+    def is_reference(self) -> bool:
+        """Return whether a host would have to look up this input item by its id."""
+        if self.kind == b"item_reference":
+            return True
+        return self.has_id and not self.has_content and self.kind in _ITEMS_WITH_CONTENT
 
     def add_data(self, size: int) -> None:
         """Record file data in the value that is being read."""
@@ -125,13 +138,14 @@ class BodyReader:
         text: bytes of names and strings. File data is subtracted when the body ends.
         numbers: numbers in lists, which are token ids.
         files: number of objects with a file.
+        has_item_reference: an input item refers to an item that the host has stored.
         entries: for each top-level list, how many strings, lists and objects it has.
     """
 
     __slots__ = (
         *("_at", "_begun", "_coded", "_expects", "_is_name", "_layout", "_length", "_member"),
         *("_names", "_open", "_place", "_quoted", "_rest", "_start", "_url", "_values"),
-        *("end", "entries", "files", "members", "numbers", "text"),
+        *("end", "entries", "files", "has_item_reference", "members", "numbers", "text"),
     )
 
     def __init__(self, layout: Layout = PLAIN) -> None:
@@ -143,6 +157,7 @@ class BodyReader:
         self.text = 0
         self.numbers = 0
         self.files = 0
+        self.has_item_reference = False
         self._rest = b""
         self._place = 0  # of the first byte that is read next
         self._at = 0  # of that byte in the part that is read now
@@ -249,6 +264,12 @@ class BodyReader:
         self._begin_value()
         if len(self._open) == 2 and self._open[1].names is None:
             self.entries[self._member] = self.entries.get(self._member, 0) + 1
+        elif len(self._open) == 3 and self._open[2].layout.is_item:
+            item = self._open[2]
+            if item.name == b"id":
+                item.has_id = True
+            elif item.name in (b"content", b"encrypted_content"):
+                item.has_content = True
 
     def _begin_value(self) -> None:
         self._values += 1
@@ -276,6 +297,8 @@ class BodyReader:
             self._names -= len(closed.names)
         if closed.is_file:
             self.files += 1
+        if closed.layout.is_item and closed.is_reference():
+            self.has_item_reference = True
         size = closed.file_bytes()
         if not self._open:
             self.text -= size

@@ -9,6 +9,7 @@ from smartgw.calls.cap_refusal import HeldRefusal
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.operations import CallFormat
 from smartgw.calls.plan import CallPlan
+from smartgw.calls.stored_call import StoredCall
 from smartgw.calls.usage import Settled, UsageReader, settle
 
 _NO_WEIGHTS: Final = TokenWeights()
@@ -37,6 +38,7 @@ class MeteredCall:
         charged: the budgets that were charged, or None.
         taken: time of the charge, in microseconds of the clock that counts.
         attempts: how many hosts may have got the request.
+        stored: the state of a call of the Responses API, None for other calls.
         usage: reads the answer of a host.
         whole: the answer is complete.
         settled: what it cost in the end.
@@ -44,7 +46,7 @@ class MeteredCall:
 
     __slots__ = (
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
-        *("paid", "room", "settled", "taken", "terms", "units", "usage", "whole"),
+        *("paid", "room", "settled", "stored", "taken", "terms", "units", "usage", "whole"),
         *("corrections", "refits", "refusal", "renamed"),
     )
 
@@ -68,6 +70,7 @@ class MeteredCall:
         self.charged: CallerBudgets | None = None
         self.taken = 0
         self.attempts = 0
+        self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
         self.settled: Settled | None = None
 
@@ -83,12 +86,21 @@ class MeteredCall:
 
     def passing(self, payload: bytes) -> bytes:
         """Read a part of the answer. Return what the client gets now."""
-        return payload if self.usage is None or self.whole else self.usage.feed(payload)
+        if self.whole:
+            return payload
+        if self.usage is not None:
+            payload = self.usage.feed(payload)
+        if self.stored is not None and self.stored.rewriter is not None:
+            payload = self.stored.rewriter.feed(payload)
+        return payload
 
     def ended(self) -> bytes:
         """Handle the end of the answer. Return what the client gets still."""
         self.whole = True
-        return b"" if self.usage is None else self.usage.finish()
+        rest = b"" if self.usage is None else self.usage.finish()
+        if self.stored is not None and self.stored.rewriter is not None:
+            rest = self.stored.rewriter.feed(rest) + self.stored.rewriter.finish()
+        return rest
 
     def settle(self, status: int) -> int:
         """Decide what the request cost. Return the difference to what was reserved.

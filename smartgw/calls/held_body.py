@@ -87,6 +87,11 @@ class HeldBody:
         """The members of the body's object in order, without those of inner objects."""
         return [name.decode() for name in self._reader.members]
 
+    @property
+    def has_item_reference(self) -> bool:
+        """Whether an input item refers to an item that the host has stored."""
+        return self._reader.has_item_reference
+
     def present(self, names: frozenset[bytes]) -> list[str]:
         """Return those of these top-level fields that the body has, sorted."""
         members = self._reader.members

@@ -49,9 +49,10 @@ class Layout:
         carriers: for an object whose `type` decides what it contains, the field that carries
             file data in each type. None if the type does not matter.
         is_data: a string at this position is file data if it is base64 or a `data:` URL.
+        is_item: an object at this position may refer to an item that the host has stored.
     """
 
-    __slots__ = ("carriers", "fields", "is_data", "item", "spellings")
+    __slots__ = ("carriers", "fields", "is_data", "is_item", "item", "spellings")
 
     def __init__(
         self,
@@ -60,6 +61,7 @@ class Layout:
         item: "Layout | None" = None,
         carriers: Mapping[str, str] | None = None,
         is_data: bool = False,
+        is_item: bool = False,
     ) -> None:
         self.fields = {name.encode(): layout for name, layout in (fields or {}).items()}
         self.carriers: dict[bytes, bytes] | None = None
@@ -69,6 +71,7 @@ class Layout:
         self.spellings = {fold(name): name for name in self.fields}
         self.item = item
         self.is_data = is_data
+        self.is_item = is_item
 
 
 PLAIN: Final = Layout()
@@ -104,6 +107,7 @@ _RESPONSES_PART: Final = Layout(
 )
 _RESPONSES_ITEM: Final = Layout(
     {
+        "id": PLAIN,
         "content": Layout(item=_RESPONSES_PART),
         "output": Layout(
             {"image_url": _DATA},
@@ -122,6 +126,7 @@ _RESPONSES_ITEM: Final = Layout(
         "code_interpreter_call": "outputs",
         "image_generation_call": "result",
     },
+    is_item=True,
 )
 
 _IMAGE_BLOCK: Final = Layout(
@@ -151,7 +156,8 @@ _DOCUMENTS: Final = Layout({"content": Layout(item=_CHAT_PART)}, item=_content(_
 
 CHAT: Final = Layout({**_GENERATION, "messages": _CHAT_MESSAGES})
 COMPLETIONS: Final = Layout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
-RESPONSES: Final = Layout({**_GENERATION, "input": Layout(item=_RESPONSES_ITEM)})
+_STORED_STATE: Final = _plain(("previous_response_id", "conversation", "request_id"))
+RESPONSES: Final = Layout({**_GENERATION, **_STORED_STATE, "input": Layout(item=_RESPONSES_ITEM)})
 MESSAGES: Final = Layout({**_GENERATION, "messages": Layout(item=_content(_BLOCK))})
 EMBEDDINGS: Final = Layout({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
 MODERATIONS: Final = Layout({**_EVERY_CALL, "input": Layout(item=_CHAT_PART)})

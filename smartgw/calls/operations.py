@@ -113,7 +113,8 @@ _UNIT: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in _COUNTS)}
 CHANGELESS: Final = frozenset((*FORMATS, *_COUNTS)) - {b"/v1/responses"}
 """Paths whose POSTs change nothing (contract 13.20). Those with a price of their own may upload."""
 LLM_PATHS: Final = (
-    "GET /v1/models, /v1/models/{model} and /v1/responses/{id}; DELETE /v1/responses/{id}; POST "
+    "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
+    "DELETE /v1/responses/{id}; POST "
     + ", ".join(
         (
             *(path.decode() for path in FORMATS),
@@ -206,7 +207,11 @@ def _has_id(method: bytes, path: bytes) -> bool:
     if len(parts) not in (4, 5) or parts[1] != b"v1" or not parts[3] or is_odd(path):
         return False
     if len(parts) == 5:
-        return method == b"POST" and parts[2] == b"responses" and parts[4] == b"cancel"
+        action = method, parts[4]
+        return parts[2] == b"responses" and action in (
+            (b"POST", b"cancel"),
+            (b"GET", b"input_items"),
+        )
     return (method == b"GET" and parts[2] in (b"models", b"responses")) or (
         method == b"DELETE" and parts[2] == b"responses"
     )

@@ -26,6 +26,7 @@ from smartgw.probes.core.nonce import ProbedGateway
 from smartgw.problems.problem import PartFault
 from smartgw.processes.change_queue import SLICE_SECONDS, ChangeQueue, Update
 from smartgw.processes.drain import DrainStep
+from smartgw.processes.response_keys import load_response_keys
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.explain import Explanation, Question
@@ -143,6 +144,7 @@ class LocalDataPlane:
         self._cluster = settings.cluster
         self._identity = identity_of(settings)
         self._proxy.filters.catalogues.identity = self._identity or own_identity(settings)
+        self._proxy.filters.responses.keys = load_response_keys(settings)
         self._ring: Keyring | None = None
         self.links = self._router.peers = PeerLinks(self.pools)
         self._https = self._make_https(settings) if settings.listen.https else None

@@ -29,6 +29,7 @@ from smartgw.processes.messages import (
     keys_messages,
     registered_messages,
 )
+from smartgw.processes.response_keys import worker_environment
 from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.proxy.explain import Question
 from smartgw.routing.clusters import ClusterView, Mode
@@ -362,6 +363,7 @@ class WorkerSlot:
                     *(word for option, fd in fds for word in (option, str(fd))),
                     *(("--json",) if self._setup.as_json else ()),
                     stdin=asyncio.subprocess.DEVNULL,
+                    env=worker_environment(),
                     pass_fds=(theirs.fileno(), *(fd for _, fd in fds)),
                 )
         except BaseException:

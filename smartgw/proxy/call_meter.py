@@ -21,7 +21,7 @@ from smartgw.calls.body_reader import BadCall
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.held_body import STEP, HeldBody
-from smartgw.calls.layouts import PLAIN
+from smartgw.calls.layouts import PLAIN, RESPONSES
 from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of, takes_model
 from smartgw.calls.plan import fit_remaining, plan
 from smartgw.calls.requested_model import is_form, requested_model, with_model
@@ -29,9 +29,11 @@ from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
 from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, counted
+from smartgw.models.catalogue import Catalogue
 from smartgw.plugins.body import too_large
 from smartgw.proxy.catalogues import Catalogues, content_type
 from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
+from smartgw.proxy.stored_responses import StoredResponses, deployment_of, home_of, stored_call_of
 from smartgw.proxy.upstreams import target_of
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction, Sent
 from smartgw.transport.headers import first_value
@@ -61,12 +63,14 @@ class CallMeter:
         handler: ExchangeHandler,
         meter: Meter,
         catalogues: Catalogues,
+        responses: StoredResponses,
         go_on: Callable[[Exchange], None],
     ) -> None:
         """`go_on` continues a request that has waited to be charged."""
         self._handler = handler
         self._meter = meter
         self._catalogues = catalogues
+        self._responses = responses
         self._go_on = go_on
         self._room = BodyRoom(settings.limits.held_bytes)
         self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
@@ -97,8 +101,16 @@ class CallMeter:
             return None
         if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
             return _bad(exchange, BadCall("a query cannot name the model"))
-        needs_model = terms.catalogue is not None or _hides_model(exchange)
-        if call.format is None and not needs_model and not _renames(request, terms.llm):
+        stored = stored_call_of(call, request.method, request.target)
+        if stored is None and (target := _rewritten(exchange)) is not None:
+            stored = stored_call_of(call, request.method, target)
+        call.stored = stored
+        if stored is not None and stored.in_path:
+            reason = self._responses.resolve(exchange, stored, None)
+            if reason is not None or terms.catalogue is None:
+                return reason
+        needs_body = stored is not None or terms.catalogue is not None or _hides_model(exchange)
+        if call.format is None and not needs_body and not _renames(request, terms.llm):
             return None
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
@@ -148,6 +160,9 @@ class CallMeter:
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
         layout = PLAIN if call.format is None else call.format.layout
+        if call.stored is not None:
+            is_json = True
+            layout = RESPONSES
         call.body = HeldBody(is_json=is_json, layout=layout, content_type=media_type)
         call.holding = True
         early, exchange.pending = exchange.pending or (), None
@@ -246,9 +261,15 @@ class CallMeter:
         try:
             if body.size or call.format is not None:
                 body.finish()
+            if call.stored is not None and not call.stored.in_path:
+                reason = self._responses.resolve(exchange, call.stored, body)
+                if reason is not None:
+                    return reason
             is_limited = consumer is not None and consumer.is_limited
             if catalogue is not None or is_limited or call.format is None:
                 default = llm.model if catalogue is None else catalogue.default
+                if (home := home_of(exchange)) is not None and home.model:
+                    default = home.model
                 asked = requested_model(body, body.content_type, default)
                 if catalogue is None:
                     asked = llm.model or asked
@@ -256,7 +277,7 @@ class CallMeter:
                     exchange.detail = _OTHER_MODEL
                     return Reason.NOT_ALLOWED
             if catalogue is not None:
-                reason = self._catalogues.choose(exchange, catalogue, asked)
+                reason = self._choose(exchange, catalogue, asked)
                 if reason is not None:
                     return reason
                 llm = self._catalogues.terms_for(exchange, llm)
@@ -268,6 +289,14 @@ class CallMeter:
         except BadCall as error:
             return _bad(exchange, error)
         return None
+
+    def _choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
+        """Choose the deployment of a call. For a stored response, only its home will do."""
+        home = home_of(exchange)
+        if home is None or exchange.mark is not None:
+            return self._catalogues.choose(exchange, catalogue, model)
+        found = deployment_of(catalogue, model, home)
+        return found if isinstance(found, Reason) else self._catalogues.pin(exchange, model, found)
 
     # ---- before the first host ----
 
@@ -364,11 +393,13 @@ class CallMeter:
             if hides and streamed and not done and head.length >= 0:
                 head.length = CHUNKED
                 head.lines = [line for line in head.lines if _name(line) != b"content-length"]
+        if exchange.forward is None and call.stored is not None:
+            self._responses.sign(exchange, call.stored, head, done=done)
         size = len(payload)
         payload = call.passing(payload)
         if done:
             payload += call.ended()
-            if len(payload) < size:
+            if len(payload) != size:
                 head.length = len(payload)
                 head.lines = [_sized(line, head.length) for line in head.lines]
         return payload
@@ -396,23 +427,32 @@ def for_host(
     """Return the head and the body of a call as its host gets them (14.14)."""
     call.attempts += 1
     call.refusal = None
-    if call.body is None:
+    stored = call.stored
+    if call.plan is None and call.renamed is None and stored is None:
         return request, pending
-    if call.plan is not None:
-        pending = call.body.changed(call.plan.changes) if call.plan.changes else pending
-    elif call.renamed is not None:
-        add = takes_model(request.target)
-        pending = with_model(call.body, call.renamed, add=add)
-    else:
-        return request, pending
-    size = sum(map(len, pending or ()))
-    lines = [_sized(line, size) for line in request.lines if _name(line) != b"accept-encoding"]
-    # Its usage has to be read.
+    lines = [line for line in request.lines if _name(line) != b"accept-encoding"]
+    # The gateway has to read the usage and the ids in the response.
     lines.append(b"Accept-Encoding: identity")
-    head = request.again(request.method, request.target, request.authority, lines)
-    if head.length != CHUNKED:
-        head.length = size
+    target = request.target if stored is None else stored.upstream_target(request.target)
+    head = request.again(request.method, target, request.authority, lines)
+    if call.body is not None and call.body.size:
+        pending = _body_for_host(call, call.body, request.target)
+        size = sum(map(len, pending))
+        head.lines = [_sized(line, size) for line in lines]
+        if head.length != CHUNKED:
+            head.length = size
     return head, pending
+
+
+def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
+    changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
+    if call.plan is not None:
+        changes.update(call.plan.changes)
+    elif call.renamed is not None:
+        if not changes:
+            return with_model(body, call.renamed, add=takes_model(target))
+        changes["model"] = call.renamed
+    return body.changed(changes) if changes else body.parts
 
 
 def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:

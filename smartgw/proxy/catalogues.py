@@ -101,6 +101,18 @@ class Catalogues:
         routed.deployed, first.others = first, others
         return None
 
+    def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
+        """Give a call to this deployment and no other. Return why that is impossible, or None."""
+        app = self._router.snapshot.app(deployment.app_id)
+        if app is None or app.policy.state is not AppState.ACTIVE:
+            return Reason.NO_UPSTREAM
+        assert exchange.vhost is not None
+        app_id = exchange.vhost.app_id
+        salts = () if self.identity is None else salts_of(self.identity, app_id)
+        routed = exchange.routed = exchange.routed or Routed(None, ())
+        routed.deployed = self._deployed(app_id, model, deployment, salts)
+        return None
+
     def terms_for(self, exchange: Exchange, terms: LlmTerms) -> LlmTerms:
         """Return the terms of a call. The deployment's app may name the model that hosts know."""
         assert exchange.routed is not None

@@ -24,6 +24,7 @@ from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.rate_limit import Limits
 from smartgw.proxy.router import Router
+from smartgw.proxy.stored_responses import StoredResponses
 from smartgw.proxy.upstreams import OFF
 from smartgw.routing import cors
 from smartgw.routing.hostname import hostname_of
@@ -73,7 +74,10 @@ class Filters:
         self.callers = Authenticator(handler, lambda: router.snapshot)
         self.plugins = PluginRunner(handler, router.pools.dialler, lambda: self.limits.store)
         self.catalogues = Catalogues(settings, router)
-        self.calls = CallMeter(settings, handler, self.limits.meter, self.catalogues, router.go_on)
+        self.responses = StoredResponses(router)
+        self.calls = CallMeter(
+            settings, handler, self.limits.meter, self.catalogues, self.responses, router.go_on
+        )
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}

@@ -30,6 +30,7 @@ _EXPLAINED = frozenset(
         *(Reason.UNKNOWN_OPERATION, Reason.BAD_CALL, Reason.COMPRESSED_CALL),
         *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.NOT_READY, Reason.NOT_ALLOWED),
         Reason.PLUGIN_HEAD_TOO_LARGE,
+        Reason.RESPONSE_NOT_FOUND,
     )
 )
 """Reasons whose detail a filter or the router has left in the exchange."""

@@ -31,6 +31,7 @@ from smartgw.proxy.local_reply import (
 from smartgw.proxy.log_line import entry_of
 from smartgw.proxy.rate_limit import UNLIMITED
 from smartgw.proxy.router import Router
+from smartgw.proxy.stored_responses import reason_for_client
 from smartgw.routing import cors
 from smartgw.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.telemetry.counters import Counters
@@ -543,6 +544,8 @@ class Proxy(ExchangeHandler):
                 return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._name_limit(exchange, reason) or detail
+        if exchange.call is not None:
+            reason = reason_for_client(exchange, reason)
         answer = answer_to(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)

@@ -9,12 +9,14 @@ import random
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.calls.response_ids import NO_CLUSTER, Home, tag_of
 from smartgw.capacity import limit_named_in
 from smartgw.errors import Reason
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.call_meter import for_host
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.load_balancer import FAILURES, pick
+from smartgw.proxy.stored_responses import home_of
 from smartgw.routing.attempt_reasons import NO_HOST, NOBODY, OF_A_PEER, OURS, OUTCOMES
 from smartgw.routing.clusters import ClusterView, Mode
 from smartgw.routing.failover import (
@@ -152,6 +154,10 @@ class Router:
         """Send a request to the cluster that owns this app, or to one of these hosts."""
         exchange.asked = asked
         self.failover.budget(asked.app_id).count(exchange.started)
+        call = exchange.call
+        if call is not None and call.stored is not None and call.stored.home is not None:
+            self._ask_home(exchange, asked, call.stored.home, call.stored.peer)
+            return
         view, owner = exchange.view, None
         assert view is not None
         if view.peers and exchange.mark is None and upstreams.is_owned(exchange):
@@ -164,6 +170,38 @@ class Router:
         attempt = course.to_owner(owner, until, exchange.started, local=local)
         if attempt is None:
             # All that could be asked is set aside, and has its few requests.
+            self._handler.give_up(exchange, Reason.PEER_UNREACHABLE)
+        else:
+            self._go(exchange, attempt)
+
+    def _ask_home(
+        self, exchange: Exchange, asked: VirtualHost, home: Home, peer: str | None
+    ) -> None:
+        """Send a request to the host that stores its response, and to no other (13.25)."""
+        routed = exchange.routed
+        if home.cluster == NO_CLUSTER:
+            is_home = asked.outside and self.callers.by_token(asked, home.host) is not None
+        else:
+            is_home = not asked.outside and tag_of(asked.app_id) == home.app
+        if not is_home:
+            if routed is not None and routed.left:
+                self._ask_next(exchange, routed)
+            else:
+                self._handler.give_up(exchange, Reason.NO_UPSTREAM)
+            return
+        if routed is not None:
+            routed.left = []
+        if not asked.outside:
+            # A traffic split may have chosen another version than the one that has the response.
+            exchange.asked = self.table_of(exchange).app(asked.app_id) or asked
+        if peer is None:
+            self._go(exchange, None)
+            return
+        assert exchange.view is not None
+        read = exchange.request.method in SAFE_METHODS
+        exchange.course = RetryPlan(self.failover, exchange.view, asked.app_id, read=read)
+        attempt = exchange.course.only_at(peer, exchange.until, self._loop.time())
+        if attempt is None:
             self._handler.give_up(exchange, Reason.PEER_UNREACHABLE)
         else:
             self._go(exchange, attempt)
@@ -276,6 +314,9 @@ class Router:
         if asked is None:
             return None
         link = self.pools.link
+        if exchange.call is not None and (home := home_of(exchange)) is not None:
+            host = self.callers.by_token(asked, home.host)
+            return None if host is None else link(host)
         if asked.policy.sticky is not None:
             host = self.callers.host(asked, exchange.request, exchange.client)
             if host is not None and not (asked.outside and link(host).is_out()):
@@ -348,7 +389,7 @@ class Router:
             if exchange.routed is not None:
                 request = upstreams.changed(exchange, exchange.routed, self.base_domains)
             if asked.policy.sticky is not None and exchange.forward is None:
-                request = sticky.without_ours(request)
+                request = sticky.for_host(asked.policy.sticky, request)
             if exchange.forward is None:
                 if call is not None:
                     request, pending = for_host(call, request, pending)
@@ -640,10 +681,11 @@ class Router:
             owned = mark.kind is TokenKind.AFFINITY
         else:
             owned = course is None or course.intended == self._cluster
-        if not owned:
-            return
         assert asked is not None
         request, host = exchange.request, cast("HostPool", exchange.link)
+        sticky.tag_session(asked, request, (host.host_id, host.key), lines)
+        if not owned:
+            return
         address = exchange.downstream.client_address
         scheme = address.caller_scheme(request) if mark is None else mark.scheme
         answered = host.host_id, host.key
@@ -746,6 +788,8 @@ class Router:
             return False
         if asked is None or asked is self.own_vhost or asked.outside:
             return False
+        if home_of(exchange) is not None:
+            return False
         course = self._plan(exchange, view)
         made = exchange.link is not None or exchange.tried is not None
         course.after_local(exchange.until, made=made)
@@ -798,7 +842,11 @@ class Router:
         asked = self._present(exchange)
         if asked is None:
             return []
-        pools = [(host, self.pools.link(host)) for host in asked.hosts]
+        hosts = asked.hosts
+        if (home := home_of(exchange)) is not None:
+            pinned = self.callers.by_token(asked, home.host)
+            hosts = () if pinned is None else (pinned,)
+        pools = [(host, self.pools.link(host)) for host in hosts]
         return [host for host, pool in pools if pool not in tried and not pool.is_out()]
 
     def table_of(self, exchange: Exchange) -> Snapshot:

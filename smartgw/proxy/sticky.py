@@ -23,6 +23,8 @@ _MOST_TOKENS = 4
 """Hosts that one cookie names: the upstreams of an app's routes may have different ones."""
 # An answer to a forward may be so much longer than what a host may send (headers.bounds_on_link).
 _MOST_TWINS, _TWIN_BYTES = 2, 500
+_SESSION_TAG = re.compile(rb"[ \t]*sgw\.([A-Za-z0-9_-]{16})\.")
+"""The prefix that names the host in a session id that the host has created."""
 
 
 class _Hosts:
@@ -51,6 +53,9 @@ class Callers:
         assert sticky is not None
         if sticky.by is StickyBy.COOKIE:
             return self._named(vhost, sticky, request)
+        token = _session_token(sticky, request)
+        if token is not None and (host := self.by_token(vhost, token)) is not None:
+            return host
         caller = caller_by(sticky, request, client)
         if caller is None:
             return None
@@ -60,6 +65,10 @@ class Callers:
                 callers.clear()
             callers[caller] = keep(vhost.hosts, caller)
         return callers[caller]
+
+    def by_token(self, vhost: VirtualHost, token: bytes) -> HostEntry | None:
+        """Return the host with this token, even if it is drained, or None if it has left."""
+        return self._hosts(vhost).by_token.get(token)
 
     def _named(self, vhost: VirtualHost, sticky: Sticky, request: RequestHead) -> HostEntry | None:
         """Return the host in the gateway's cookie, or None if that host has left."""
@@ -186,7 +195,51 @@ def identity_of(sticky: Sticky, request: RequestHead) -> bytes | None:
     """Return the header or cookie that identifies a caller at all gateways, or None (15.12)."""
     if sticky.by is StickyBy.COOKIE:
         return next(cookies(request, sticky.name or CALLER_COOKIE), None) or None
+    if _session_token(sticky, request) is not None:
+        # The session's first request had no id, and the later ones must be routed as it was.
+        return None
     return (sticky.by is StickyBy.HEADER and _header(sticky, request)) or None
+
+
+def _session_token(sticky: Sticky, request: RequestHead) -> bytes | None:
+    """Return the token of the host that created the request's session id, or None."""
+    found = _SESSION_TAG.match(_header(sticky, request)) if sticky.by is StickyBy.HEADER else None
+    return None if found is None else found[1]
+
+
+def tag_session(
+    vhost: VirtualHost,
+    request: RequestHead,
+    answered: tuple[str, PublicKey | None],
+    lines: list[bytes],
+) -> None:
+    """Prefix a session id that a host has created with the host's token, in the response `lines`.
+
+    A value that the client chose and the host only repeats stays unchanged.
+    """
+    sticky = vhost.policy.sticky
+    if sticky is None or sticky.by is not StickyBy.HEADER:
+        return
+    start = len(sticky.name) + 1
+    for index, line in enumerate(lines):
+        if line[:start].lower() == sticky.name + b":":
+            value = line[start:].strip(b" \t")
+            if value and value != _header(sticky, request):
+                token = token_of(vhost.app_id, *answered)
+                lines[index] = b"%b sgw.%b.%b" % (line[:start], token, value)
+
+
+def for_host(sticky: Sticky, request: RequestHead) -> RequestHead:
+    """Return the request without the gateway's cookies and without the prefix of its session id."""
+    request = without_ours(request)
+    if sticky.by is StickyBy.HEADER:
+        start = len(sticky.name) + 1
+        for index, line in enumerate(request.lines):
+            if line[:start].lower() == sticky.name + b":":
+                found = _SESSION_TAG.match(line, start)
+                if found is not None:
+                    request.lines[index] = b"%b %b" % (line[:start], line[found.end() :])
+    return request
 
 
 def _header(sticky: Sticky, request: RequestHead) -> bytes:
@@ -231,6 +284,10 @@ def reason_of(vhost: VirtualHost, request: RequestHead, client: str, host: HostE
     if sticky.by is StickyBy.HEADER:
         if caller_by(sticky, request, client) is None:
             return f"the request has no header {name}"
+        if host is not None and _session_token(sticky, request) == token_of(
+            vhost.app_id, host.host_id, host.key
+        ):
+            return f"this host created the session in {name}"
         return f"it is that of this value of {name}"
     ours = STICKY_COOKIE.decode()
     if host is not None:

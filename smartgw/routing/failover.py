@@ -424,6 +424,11 @@ class RetryPlan:
         self._aside.append((Place.OWNER, owner))
         return self.next(now)
 
+    def only_at(self, peer: str, deadline: float, now: float) -> Attempt | None:
+        """Return the one attempt of a request that no other cluster can serve, or None."""
+        self._queue = deque()
+        return self.to_owner(peer, deadline, now, local=False)
+
     def after_local(self, deadline: float, *, made: bool) -> None:
         """Start the plan after the local hosts failed. `made`: there was a local host to try."""
         self._deadline = deadline

@@ -45,10 +45,14 @@ _REASONS: Final = {
         *(Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED),
         *(Reason.NOT_ALLOWED, Reason.ADDRESS_REFUSED, Reason.PASSWORD_REQUIRED),
     ),
-    RequestOutcome.UNKNOWN: (Reason.UNKNOWN_HOST, Reason.MODEL_NOT_FOUND),
+    RequestOutcome.UNKNOWN: (
+        Reason.UNKNOWN_HOST,
+        Reason.MODEL_NOT_FOUND,
+        Reason.RESPONSE_NOT_FOUND,
+    ),
     RequestOutcome.LIMITED: (Reason.RATE_LIMITED,),
     RequestOutcome.SHED: (Reason.OVERLOADED, Reason.SATURATED),
-    RequestOutcome.NO_CAPACITY: (Reason.NO_UPSTREAM,),
+    RequestOutcome.NO_CAPACITY: (Reason.NO_UPSTREAM, Reason.RESPONSE_UNAVAILABLE),
     RequestOutcome.FAILED: (
         *(Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNPROVEN, Reason.UPSTREAM_RESET),
         *(Reason.UPSTREAM_MALFORMED, Reason.UPGRADE_FAILED, Reason.UNRESOLVED_UPSTREAM),
