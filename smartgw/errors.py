@@ -7,7 +7,7 @@ own.
 import html
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -541,12 +541,35 @@ def members_of_models(
     code = "no_capacity" if reason is Reason.NO_UPSTREAM else reason.value
     told: dict[str, object] = {"status": status, "type": kind}
     told |= {"param": pointer[1:] or None, "code": code}
-    if detail:
-        told["message"] = f"{answer.text} Details: {detail}"
+    text = _LLM_TEXTS.get(reason, answer.text)
+    told["message"] = f"{text.removesuffix('.')}: {detail}." if detail else text
     return {"pointer": pointer, **told} if pointer else told
 
 
 _KINDS = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+_LLM_TEXTS = {
+    Reason.BAD_CALL: "Invalid request.",
+    Reason.BODY_TOO_LARGE: "The request body is too large.",
+    Reason.COMPRESSED_CALL: "Compressed requests are not supported.",
+    Reason.COUNTERS_UNAVAILABLE: "Token budgets cannot be checked right now; retry shortly.",
+    Reason.MODEL_NOT_FOUND: "The model does not exist, or you do not have access to it.",
+    Reason.NO_UPSTREAM: "No server is available for this model.",
+    Reason.NOT_ALLOWED: "Permission denied.",
+    Reason.OVER_BUDGET: "Request too large for the token budget.",
+    Reason.RATE_LIMITED: "Rate limit reached.",
+    Reason.SATURATED: "All servers for this model are busy.",
+    Reason.UNAUTHORIZED: "The API key or token is missing or invalid.",
+    Reason.UNKNOWN_OPERATION: "Unknown endpoint.",
+}
+"""How `message` begins in errors of `llm` apps, in the terms that users of model APIs know."""
+MAX_NAMED = 5
+"""Names that an error lists at most."""
+
+
+def quoted_names(names: Sequence[str]) -> str:
+    """Return the first few names as a list for an error message."""
+    shown = ", ".join(f"'{name}'" for name in names[:MAX_NAMED])
+    return f"{shown}, ..." if len(names) > MAX_NAMED else shown
 
 
 def body(

@@ -14,6 +14,8 @@ APP_FIELD: Final = b"x-smartgw-app"
 3.5)."""
 DEPLOYMENT_FIELD: Final = b"x-smartgw-deployment"
 """Field with the deployment that a call of a model is for (contract 13.18). No owner counts."""
+SALT_LENGTH_HEADER: Final = b"x-smartgw-salt-length"
+"""Header with the length of the `cache_salt` field that starts a call's body (contract 13.19)."""
 OWNER_FIELD: Final = b"x-smartgw-owner"
 """Field that marks a 421 of the guard."""
 FLAG: Final = (b"x-smartgw-owner-unknown", b"yes")

@@ -197,7 +197,7 @@ class BodyReader:
             try:
                 data.decode()
             except UnicodeDecodeError:
-                raise BadCall("the body is no UTF-8") from None
+                raise BadCall("the body is not valid UTF-8") from None
         self._at = 0
         while self._at < size:
             before = self._at
@@ -214,7 +214,7 @@ class BodyReader:
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
         if self._expects != _NOTHING or self._rest:
-            raise BadCall("the body is no complete JSON object")
+            raise BadCall("the body is not a complete JSON object")
 
     # ---- one word after the other ----
 
@@ -243,10 +243,10 @@ class BodyReader:
         elif octet in (_OPEN_OBJECT, _OPEN_LIST):
             self._begin_entry()
             if len(self._open) == MAX_DEPTH:
-                raise BadCall(f"the body has more than {MAX_DEPTH} levels")
+                raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
             is_object = octet == _OPEN_OBJECT
             if not is_object and not self._open:
-                raise BadCall("the body is no JSON object")
+                raise BadCall("the body must be a JSON object")
             layout = self._open[-1].child if self._open else self._layout
             self._open.append(_Open(set() if is_object else None, layout))
             self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
@@ -322,7 +322,7 @@ class BodyReader:
             raise self._no_json()
         end = word.end()
         if end - at > MAX_SCALAR:
-            raise BadCall("the body has a number of too many digits")
+            raise BadCall(f"the body has a number with more than {MAX_SCALAR:,} digits")
         if end == len(data):
             return
         if not self._open or _SCALAR.fullmatch(data, at, end) is None:
@@ -380,18 +380,19 @@ class BodyReader:
         self._quoted = False
         text, inner = self._begun, self._open[-1] if self._open else None
         if inner is None:
-            raise BadCall("the body is no JSON object")
+            raise BadCall("the body must be a JSON object")
         if self._is_name:
             names = inner.names
             assert names is not None
             if len(text) > MAX_TEXT:
-                raise BadCall(f"the body has a name of more than {MAX_TEXT} bytes")
+                raise BadCall(f"the body has a field name longer than {MAX_TEXT:,} bytes")
             if text in names:
-                raise BadCall("the body has a member twice", _pointer(text, len(self._open)))
+                detail = f"the field `{text.decode()[:64]}` appears twice in one object"
+                raise BadCall(detail, _pointer(text, len(self._open)))
             names.add(text)
             self._names += 1
             if self._names > MAX_NAMES:
-                raise BadCall(f"the body has more than {MAX_NAMES} members")
+                raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
             self.text += self._length
             self._enter_field(inner, text)
             if len(self._open) == 1:
@@ -428,7 +429,7 @@ class BodyReader:
         return self._coded and self._length >= _LONG
 
     def _no_json(self) -> BadCall:
-        return BadCall(f"the body is no JSON from byte {self._place + self._at} on")
+        return BadCall(f"the body is not valid JSON at byte {self._place + self._at}")
 
 
 def _pointer(name: bytes, depth: int) -> str:
@@ -469,4 +470,4 @@ def _unescaped(text: bytes, *, closed: bool) -> tuple[bytes, int]:
     try:
         return plain.encode(), held
     except UnicodeEncodeError:
-        raise BadCall("the body has half of a character") from None
+        raise BadCall("the body has an unpaired UTF-16 surrogate") from None

@@ -7,6 +7,7 @@ from smartgw.callers.terms import AppTerms, TokenWeights, UnitBudgets
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.cap_refusal import HeldRefusal
 from smartgw.calls.held_body import HeldBody
+from smartgw.calls.model_list import ModelListFilter
 from smartgw.calls.operations import CallFormat
 from smartgw.calls.plan import CallPlan
 from smartgw.calls.stored_call import StoredCall
@@ -40,6 +41,8 @@ class MeteredCall:
         attempts: how many hosts may have got the request.
         stored: the state of a call of the Responses API, None for other calls.
         usage: reads the answer of a host.
+        model_list: filters the host's list of models for a key that may use only some.
+        cache_salt: the salt for the body, or empty.
         whole: the answer is complete.
         settled: what it cost in the end.
     """
@@ -48,6 +51,7 @@ class MeteredCall:
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
         *("paid", "room", "settled", "stored", "taken", "terms", "units", "usage", "whole"),
         *("corrections", "refits", "refusal", "renamed"),
+        *("cache_salt", "model_list"),
     )
 
     def __init__(
@@ -72,6 +76,8 @@ class MeteredCall:
         self.attempts = 0
         self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
+        self.model_list: ModelListFilter | None = None
+        self.cache_salt = ""
         self.settled: Settled | None = None
 
     @property
@@ -88,6 +94,9 @@ class MeteredCall:
         """Read a part of the answer. Return what the client gets now."""
         if self.whole:
             return payload
+        if self.model_list is not None:
+            self.model_list.feed(payload)
+            return b""
         if self.usage is not None:
             payload = self.usage.feed(payload)
         if self.stored is not None and self.stored.rewriter is not None:
@@ -97,6 +106,8 @@ class MeteredCall:
     def ended(self) -> bytes:
         """Handle the end of the answer. Return what the client gets still."""
         self.whole = True
+        if self.model_list is not None:
+            return self.model_list.finish()
         rest = b"" if self.usage is None else self.usage.finish()
         if self.stored is not None and self.stored.rewriter is not None:
             rest = self.stored.rewriter.feed(rest) + self.stored.rewriter.finish()

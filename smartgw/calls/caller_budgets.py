@@ -4,12 +4,18 @@ from collections.abc import Sequence
 from typing import Final
 
 from smartgw.admission.budgets import Budget
-from smartgw.admission.limit_fields import LimitPolicy
+from smartgw.admission.limit_fields import LimitPolicy, tightest
 from smartgw.callers.terms import UnitBudgets
 
 CALLER_DAY: Final = "caller-day"
 _DAY: Final = 86_400
 _MINUTE: Final = 60
+
+_DESCRIPTIONS: Final = {
+    "caller-units": "the caller's per-minute budget",
+    "app-units": "the app's per-minute budget",
+    CALLER_DAY: "the caller's daily budget",
+}
 
 
 class CallerBudgets:
@@ -44,7 +50,7 @@ class CallerBudgets:
                 key = name, app_id, who
                 budgets.append(Budget(key, limit, None, 1, refills=refills, tenant=tenant))
                 seconds = _MINUTE if refills else _DAY
-                self.policies.append(LimitPolicy(name, limit, seconds, prefix))
+                self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
         self.budgets = tuple(budgets)
 
     def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
@@ -60,6 +66,13 @@ class CallerBudgets:
             if budget.refills == refills
         ]
         return min(left) if left else None
+
+    def shortfall(self, results: Sequence[int]) -> str:
+        """Describe the budget with the least left, for an error. See `LimitFields.results`."""
+        index = tightest(self.policies, results)
+        policy = self.policies[index]
+        left = max(0, policy.limit - results[2 * index])
+        return f"{_DESCRIPTIONS[policy.name]} has {left:,} of {policy.limit:,} left"
 
     def charge(self, units: int) -> tuple[Budget, ...]:
         """Return the budgets for a call that costs so many units."""

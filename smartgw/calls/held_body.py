@@ -18,6 +18,7 @@ _PART: Final = 4_096
 """Bytes of a part at least. A million small ones would take much memory and time."""
 _MAX_VALUE: Final = 65_536
 """Bytes of a member that the gateway reads itself."""
+_SPACE: Final = 0x20
 
 
 class HeldBody:
@@ -143,6 +144,31 @@ class HeldBody:
     def spliced(self, start: int, end: int, data: bytes) -> list[bytes]:
         """Return the body with `data` in place of a range of bytes."""
         return [*self._cut(0, start), data, *self._cut(end, self.size)]
+
+    def remove(self, names: list[str]) -> None:
+        """Overwrite top-level fields with spaces, so that the other fields keep their positions."""
+        if not names:
+            return
+        removed = {name.encode() for name in names}
+        members = self._reader.members
+        data = bytearray(b"".join(self.parts))
+        start = data.index(b"{") + 1
+        is_first = True
+        kept_any = False
+        for name, (_, end) in list(members.items()):
+            if name in removed:
+                data[start:end] = b" " * (end - start)  # with the comma before the field
+                del members[name]
+            elif not kept_any:
+                kept_any = True
+                if not is_first:
+                    data[data.index(b",", start)] = _SPACE
+            is_first = False
+            start = end
+        # In place, because the exchange refers to the same list.
+        self.parts.clear()
+        for at in range(0, len(data), _MAX_VALUE):
+            self.parts.append(bytes(data[at : at + _MAX_VALUE]))
 
     def _cut(self, start: int, end: int) -> list[bytes]:
         """Return the parts of a range. Most of them are not copied."""

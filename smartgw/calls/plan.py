@@ -1,5 +1,6 @@
 """Decides what a call of a model reserves, and what the host is asked for (14.12 to 14.15)."""
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -17,6 +18,7 @@ _COMPLETION: Final = 16
 _USEFUL_CAP: Final = 256
 """Tokens below which a call waits for its budget to refill, instead of getting a shorter answer."""
 _THOUSANDTHS: Final = 1_000
+_MAX_SHOWN: Final = 24
 _INPUT_TOKENS: Final = 3
 """Special tokens that an engine adds to each input of a batch."""
 _RANGES: Final = {
@@ -180,11 +182,12 @@ def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) ->
     """Have a stream tell its usage. Return whether the client has not asked for that."""
     streams, options = body.value("stream"), body.value("stream_options")
     if streams is not MISSING and streams is not None and type(streams) is not bool:
-        raise BadCall("stream must be true or false", "/stream")
+        raise BadCall(f"`stream` must be true or false, but is {_described(streams)}", "/stream")
     if options is MISSING or options is None:
         options = {}
     if not isinstance(options, dict):
-        raise BadCall("stream_options must be an object", "/stream_options")
+        text = f"`stream_options` must be an object, but is {_described(options)}"
+        raise BadCall(text, "/stream_options")
     if not call.asks_usage or streams is not True or options.get("include_usage") is True:
         return False
     changes["stream_options"] = {**options, "include_usage": True}
@@ -194,6 +197,16 @@ def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) ->
 def _whole(path: str, value: object, allowed: range) -> int:
     """Return the value of the field at `path`. Raises BadCall unless it is an allowed integer."""
     if type(value) is not int or value not in allowed:
-        text = f"{path} must be a whole number from {allowed[0]} to {allowed[-1]:,}"
-        raise BadCall(text, f"/{path}")
+        text = f"`{path}` must be an integer between {allowed[0]} and {allowed[-1]:,}"
+        raise BadCall(f"{text}, but is {_described(value)}", f"/{path}")
     return value
+
+
+def _described(value: object) -> str:
+    """Describe a JSON value for an error. Text is not repeated, because errors are logged."""
+    if isinstance(value, str):
+        return "a string"
+    if isinstance(value, list | dict):
+        return "an array" if isinstance(value, list) else "an object"
+    text = json.dumps(value)
+    return text if len(text) <= _MAX_SHOWN else f"a number with {len(text):,} characters"

@@ -49,7 +49,7 @@ def requested_model(call: HeldBody, content_type: bytes, default: str | None) ->
     if not named:
         return _checked(default)
     if named != ["model"]:
-        raise BadCall("only one member may be named model, in small letters", _POINTER)
+        raise BadCall("`model` must appear once, in lowercase", _POINTER)
     return _checked(call.value("model"))
 
 
@@ -87,7 +87,7 @@ def _delimiter(content_type: bytes) -> bytes:
         # Some parsers search for "boundary" anywhere in the header.
         if len(_BOUNDARY_NAME.findall(rest)) == 1 and not _OTHER_CHARSET.search(rest):
             return b"--" + found[group]
-    raise BadCall("the Content-Type of the form names no plain boundary")
+    raise BadCall("the Content-Type header has no valid multipart boundary")
 
 
 def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str:
@@ -96,15 +96,15 @@ def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str
     if not named:
         return _checked(default)
     if len(named) > 1 or named[0].is_file or named[0].name != b"model":
-        raise BadCall("only one field may be named model, in small letters, and no file", _POINTER)
+        raise BadCall("`model` must appear once, in lowercase, and not as a file", _POINTER)
     return _checked(body[named[0].start : named[0].end].decode(errors="surrogateescape"))
 
 
 def _checked(name: object) -> str:
     if name is None:
-        raise BadCall("names no model", _POINTER)
+        raise BadCall("`model` is required", _POINTER)
     try:
-        return check_text("the model's name", name)
+        return check_text("`model`", name)
     except ValueError as error:
         raise BadCall(str(error), _POINTER) from None
 
@@ -138,7 +138,7 @@ def _parts(body: bytes, delimiter: bytes) -> Iterator[_Part]:
         if described is None or body[at - 2 : at] != b"\r\n":
             break
         yield _Part(*described, split + 4, at - 2)
-    raise BadCall("the parts of the form cannot be told apart")
+    raise BadCall("the multipart form is malformed")
 
 
 def _described(head: bytes) -> tuple[bytes, bool] | None:

@@ -130,6 +130,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
             ca_file=args.upstream_ca,
             check=args.upstream_check,
             probe_host_header=not (args.raw or args.http2),
+            cache_salt=args.cache_salt,
         )
     except ssl.SSLError:
         raise CommandError(f"--upstream-ca: {args.upstream_ca} has no PEM certificates") from None
@@ -147,6 +148,7 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
         unsupported = {
             "--field-file": args.field_file,
             "--host-header": args.host_header,
+            "--cache-salt no": args.cache_salt is False,
             "--upstream-check": args.http2 and args.upstream_check,
             "an https app": args.to.scheme == "https",
             "a base path": args.to.base_path,
@@ -423,6 +425,12 @@ def _shutdown_timeout(text: str) -> float:
     return check_shutdown_timeout(seconds)
 
 
+def _yes_or_no(text: str) -> bool:
+    if text not in ("yes", "no"):
+        raise ValueError(f"{text[:80]!a} must be yes or no")
+    return text == "yes"
+
+
 def _bus(text: str) -> str:
     BusAddress.parse(text, "a NATS server")
     return text
@@ -465,6 +473,14 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         "accept an https app by its public key (sha256//...) instead of its certificate",
     ),
     ("upstream-ca", "FILE", Path, None, "PEM file with the CAs for an https app"),
+    (
+        "cache-salt",
+        "yes|no",
+        checked(_yes_or_no),
+        None,
+        "whether model calls include the tenant's cache_salt field "
+        "(default: yes, except for a third-party https provider)",
+    ),
     (
         "upstream-check",
         "PATH",

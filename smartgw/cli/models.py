@@ -27,6 +27,10 @@ examples:
   smartgw models remove acme llama-3
 """
 ARGUMENTS = GATEWAY
+_SHARED_CACHE = (
+    "Note: tenants that share a host also share its prompt cache, unless the engine supports\n"
+    "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/models.md)."
+)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -54,6 +58,8 @@ def run(args: argparse.Namespace) -> int:
     text = "is removed from" if found is None else "is a model of"
     names = ", ".join(app["served"]) or "no hostname"
     lines = [f"{args.model} {text} {args.app}, served as {names}"]
+    if found:
+        lines.append(_SHARED_CACHE)
     tell(app["catalogue"], lines, as_json=args.json)
     return 0
 

@@ -31,4 +31,4 @@ class BodyPlugin(Plugin):
 
 def too_large(most: int) -> str:
     """Return the detail of the error."""
-    return f"the most is {most:,} bytes"
+    return f"the limit is {most:,} bytes"

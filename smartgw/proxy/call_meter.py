@@ -16,23 +16,30 @@ from smartgw.admission.shared_counters import BROKEN
 from smartgw.admission.sharing import holder_of
 from smartgw.admission.span import SECOND
 from smartgw.callers.consumer import may_ask
-from smartgw.callers.terms import OPEN, AppProtocol, LlmTerms
+from smartgw.callers.terms import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights
 from smartgw.calls.body_reader import BadCall
+from smartgw.calls.cache_salt import remove_client_salts, takes_salt, with_salt
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.held_body import STEP, HeldBody
 from smartgw.calls.layouts import PLAIN, RESPONSES
+from smartgw.calls.model_list import ModelListFilter, is_model_list, retrieved_model
 from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of, takes_model
 from smartgw.calls.plan import fit_remaining, plan
 from smartgw.calls.requested_model import is_form, requested_model, with_model
 from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
 from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason, counted
+from smartgw.errors import Reason, counted, quoted_names
 from smartgw.models.catalogue import Catalogue
 from smartgw.plugins.body import too_large
 from smartgw.proxy.catalogues import Catalogues, content_type
 from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
+from smartgw.proxy.provider_headers import (
+    remove_caller_account,
+    remove_provider_account,
+    request_uncompressed,
+)
 from smartgw.proxy.stored_responses import StoredResponses, deployment_of, home_of, stored_call_of
 from smartgw.proxy.upstreams import target_of
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction, Sent
@@ -46,12 +53,12 @@ _MOST_KNOWN: Final = 16_384
 """Callers whose budgets are kept, to be spared work."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
+_REDIRECT: Final = 300
 _EVENTS: Final = b"text/event-stream"
 _MAX_FIELDS: Final = 1_000
 """Fields of a query. One with more could name anything."""
 _MAX_REFITS: Final = 3
 """Further charges of one call, while concurrent calls keep taking what is left."""
-_OTHER_MODEL: Final = "the key does not allow this model"
 
 
 class CallMeter:
@@ -99,8 +106,12 @@ class CallMeter:
             return Reason.BODY_TOO_LARGE
         if terms.llm is None:
             return None
+        if exchange.mark is None:
+            remove_caller_account(exchange)
+            if (reason := _restrict_model_list(exchange, call)) is not None:
+                return reason
         if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
-            return _bad(exchange, BadCall("a query cannot name the model"))
+            return _bad(exchange, BadCall("`model` must be in the body, not in the query"))
         stored = stored_call_of(call, request.method, request.target)
         if stored is None and (target := _rewritten(exchange)) is not None:
             stored = stored_call_of(call, request.method, target)
@@ -132,7 +143,7 @@ class CallMeter:
         if operation is None:
             operation = find_operation(terms, request.method, request.target)
         if operation is None:
-            exchange.detail = f"the app has {paths_of(terms)}"
+            exchange.detail = f"the app supports {paths_of(terms)}"
             return Reason.UNKNOWN_OPERATION
         named = model_in(terms, request.target)
         target = _rewritten(exchange)
@@ -140,8 +151,7 @@ class CallMeter:
             operation = find_rewritten(terms, request.method, target, operation)
             named = model_in(terms, target) or named
         if named is not None and not may_ask(consumer, named):
-            exchange.detail = _OTHER_MODEL
-            return Reason.NOT_ALLOWED
+            return _forbidden_model(exchange, named)
         return MeteredCall(terms, operation, consumer)
 
     async def look(self, exchange: Exchange, call: MeteredCall) -> list[dict[str, object]] | None:
@@ -274,16 +284,20 @@ class CallMeter:
                 if catalogue is None:
                     asked = llm.model or asked
                 if not may_ask(consumer, asked):
-                    exchange.detail = _OTHER_MODEL
-                    return Reason.NOT_ALLOWED
+                    return _forbidden_model(exchange, asked)
             if catalogue is not None:
                 reason = self._choose(exchange, catalogue, asked)
                 if reason is not None:
                     return reason
                 llm = self._catalogues.terms_for(exchange, llm)
             if call.format is not None:
+                if catalogue is not None:
+                    remove_client_salts(body)
                 call.plan = plan(call.format, body, llm, call.most)
                 call.units = call.plan.reserved
+                deployed = None if exchange.routed is None else exchange.routed.deployed
+                if deployed is not None and takes_salt(call.format):
+                    call.cache_salt = deployed.cache_salt
             elif body.size:
                 call.renamed = llm.model
         except BadCall as error:
@@ -307,7 +321,12 @@ class CallMeter:
         call.asked = True
         most = call.most
         if most is not None and call.units > most:
-            text = f"the call may cost {call.units:,} units, and its budget holds {most:,}"
+            text = f"the request needs up to {_amount(call)}, but the limit is {most:,}"
+            if call.plan is not None and call.plan.cap is not None:
+                text += (
+                    f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
+                    f" or lower the output limit ({call.plan.cap:,} tokens)"
+                )
             self._handler.give_up(exchange, Reason.OVER_BUDGET, text)
             return False
         known = self._budgets(exchange, call)
@@ -360,6 +379,7 @@ class CallMeter:
             return False
         if exchange.limits is not None:
             exchange.limits.budgets, exchange.limits.results = call.charged.policies, results
+            exchange.limits.counts_tokens = call.terms.llm is not None
         if not wait:
             call.taken = self._meter.now
             return True
@@ -367,12 +387,19 @@ class CallMeter:
             self._meter.retract_refusal()
             return self._charge(exchange, call, call.charged)
         exchange.wait = -(-wait // SECOND)
-        units = counted(call.units, "unit")
-        exchange.detail = f"the call needs {units}; its budgets have room in {exchange.wait} s"
+        exchange.detail = (
+            f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "
+            f"retry in {exchange.wait} s"
+        )
         self._handler.give_up(exchange, Reason.RATE_LIMITED)
         return False
 
     # ---- the host's answer ----
+
+    def sanitize(self, exchange: Exchange, call: MeteredCall, head: ResponseHead) -> None:
+        """Remove what a model's host says about its account. A peer has done that already."""
+        if call.terms.llm is not None and exchange.forward is None:
+            remove_provider_account(exchange, head)
 
     def answer(
         self, exchange: Exchange, call: MeteredCall, head: ResponseHead, payload: bytes, done: bool
@@ -395,11 +422,17 @@ class CallMeter:
                 head.lines = [line for line in head.lines if _name(line) != b"content-length"]
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
+        if call.model_list is not None:
+            if head.status >= _REDIRECT or head.length == 0:
+                call.model_list = None
+            elif not done and head.length >= 0:
+                head.length = CHUNKED
+                head.lines = [line for line in head.lines if _name(line) != b"content-length"]
         size = len(payload)
         payload = call.passing(payload)
         if done:
             payload += call.ended()
-            if len(payload) != size:
+            if len(payload) != size and head.length >= 0:
                 head.length = len(payload)
                 head.lines = [_sized(line, head.length) for line in head.lines]
         return payload
@@ -437,6 +470,9 @@ def for_host(
     head = request.again(request.method, target, request.authority, lines)
     if call.body is not None and call.body.size:
         pending = _body_for_host(call, call.body, request.target)
+        if call.cache_salt:
+            pending, salt_line = with_salt(pending, call.cache_salt)
+            lines.append(salt_line)
         size = sum(map(len, pending))
         head.lines = [_sized(line, size) for line in lines]
         if head.length != CHUNKED:
@@ -501,6 +537,36 @@ def _bad(exchange: Exchange, error: BadCall) -> Reason:
     assert exchange.call is not None
     exchange.call.pointer, exchange.detail = error.pointer, str(error)
     return Reason.BAD_CALL
+
+
+def _amount(call: MeteredCall) -> str:
+    """Return what a call reserves, in tokens if a token costs one unit."""
+    llm = call.terms.llm
+    in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
+    return counted(call.units, "token" if in_tokens else "unit")
+
+
+def _forbidden_model(exchange: Exchange, model: str) -> Reason:
+    assert exchange.consumer is not None
+    allowed = quoted_names(exchange.consumer.models)
+    exchange.detail = f"the API key may use {allowed}, but not '{model[:MAX_TEXT]}'"
+    return Reason.NOT_ALLOWED
+
+
+def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None:
+    """Hide the host's other models from a key that may use only some (14.9)."""
+    consumer = exchange.consumer
+    if consumer is None or not consumer.is_limited:
+        return None
+    request = exchange.request
+    model = retrieved_model(request.method, request.target)
+    if model is not None and not may_ask(consumer, model):
+        exchange.detail = f"the API key may use {quoted_names(consumer.models)}"
+        return Reason.MODEL_NOT_FOUND
+    if is_model_list(request.method, request.target):
+        call.model_list = ModelListFilter(consumer)
+        request_uncompressed(exchange)
+    return None
 
 
 def _rewritten(exchange: Exchange) -> bytes | None:

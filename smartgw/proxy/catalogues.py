@@ -2,13 +2,16 @@
 
 import json
 import random
-from collections.abc import Sequence
+import secrets
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import quote, unquote, unquote_to_bytes
 
+from smartgw.callers.consumer import Consumer, may_ask
 from smartgw.callers.terms import LLM_GAP, LlmTerms
-from smartgw.errors import Reason
+from smartgw.errors import MAX_NAMED, Reason, quoted_names
 from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose, draw_all, listed
 from smartgw.models.salts import salts_of
 from smartgw.routing.clusters import ClusterView
@@ -20,7 +23,7 @@ from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.guard import DEPLOYMENT_FIELD
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
 from smartgw_hosts.protocol.ids import check_id
 
 if TYPE_CHECKING:
@@ -42,12 +45,14 @@ class Catalogues:
     """Chooses deployments for the calls of this process.
 
     Attributes:
-        identity: the cluster's, by which it makes the salts. None: hosts get none.
+        identity: the cluster's, by which it makes the salts.
     """
 
     def __init__(self, settings: "Settings", router: Routes) -> None:
         self._router = router
         self.identity: Identity | None = None
+        # Without the cluster's, salts differ between processes, but still keep tenants apart.
+        self._process_identity = Identity.from_seed(secrets.token_bytes(SEED_BYTES))
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -68,12 +73,14 @@ class Catalogues:
         app_id, rest = vhost.app_id, path[len(_MODELS) :]
         found: object
         if not rest:
-            found = {"object": "list", "data": [listed(app_id, name) for name in catalogue.models]}
+            names = _allowed(catalogue, exchange.consumer)
+            found = {"object": "list", "data": [listed(app_id, name) for name in names]}
         elif rest[:1] != b"/":
             return None
         else:
             name = unquote_to_bytes(rest[1:]).decode(errors="replace")
-            if name not in catalogue.models:
+            if name not in catalogue.models or not may_ask(exchange.consumer, name):
+                exchange.detail = _available(catalogue, exchange.consumer)
                 return Reason.MODEL_NOT_FOUND
             found = listed(app_id, name)
         routed = exchange.routed = exchange.routed or Routed(None, ())
@@ -87,6 +94,8 @@ class Catalogues:
         if routed.deployed is not None:  # a peer has chosen
             routed.deployed.model = model
             return None
+        if model not in catalogue.models:
+            exchange.detail = _available(catalogue, exchange.consumer)
         found = choose(catalogue, model, self._standing, random.random())
         if isinstance(found, Reason):
             drawn = draw_all(self._elsewhere(catalogue.models.get(model, ())), random.random)
@@ -96,7 +105,7 @@ class Catalogues:
             drawn = [found]
         assert exchange.vhost is not None
         app_id = exchange.vhost.app_id
-        salts = () if self.identity is None else salts_of(self.identity, app_id)
+        salts = salts_of(self.identity or self._process_identity, app_id)
         first, *others = [self._deployed(app_id, model, one, salts) for one in drawn]
         routed.deployed, first.others = first, others
         return None
@@ -141,12 +150,13 @@ class Catalogues:
         field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment.deployment_id.encode())
         values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
-        # A gateway that forwards has an identity, and so it has salts.
         link_line = b" ".join((field, *values, quote(catalogue_id).encode()))
-        return DeployedCall(
+        deployed = DeployedCall(
             *(catalogue_id, model, deployment.app_id, deployment.deployment_id),
             *([field, *lines], link_line),
         )
+        deployed.cache_salt = salts[0] if salts else ""
+        return deployed
 
     def _standing(self, app_id: str) -> Standing:
         vhost, link = self._router.snapshot.app(app_id), self._router.pools.link
@@ -171,6 +181,18 @@ class Catalogues:
             for one, vhost in known
             if vhost is not None and vhost.policy.state is AppState.ACTIVE
         ]
+
+
+def _allowed(catalogue: Catalogue, consumer: Consumer | None) -> Iterator[str]:
+    return (name for name in catalogue.models if may_ask(consumer, name))
+
+
+def _available(catalogue: Catalogue, consumer: Consumer | None) -> str:
+    """Return the error detail for an unknown model. It is the same for every name (13.16)."""
+    names = list(islice(_allowed(catalogue, consumer), MAX_NAMED + 1))
+    if not names:
+        return "no models are available to this caller"
+    return f"choose one of {quoted_names(names)} (see GET /v1/models)"
 
 
 def content_type(request: RequestHead) -> bytes:

@@ -31,6 +31,7 @@ _EXPLAINED = frozenset(
         *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.NOT_READY, Reason.NOT_ALLOWED),
         Reason.PLUGIN_HEAD_TOO_LARGE,
         Reason.RESPONSE_NOT_FOUND,
+        Reason.MODEL_NOT_FOUND,
     )
 )
 """Reasons whose detail a filter or the router has left in the exchange."""

@@ -266,6 +266,8 @@ class Proxy(ExchangeHandler):
         if head.status == 103 and old:
             # Many clients of HTTP/1.1 take it for the answer (RFC 8297 3).
             return
+        if exchange.call is not None:
+            self._calls.sanitize(exchange, exchange.call, head)
         if head.marked:
             self._narrow_cookies(exchange, head)
             assert exchange.vhost is not None
@@ -322,6 +324,8 @@ class Proxy(ExchangeHandler):
             lines = grpc_errors.rejected_over_http1(head.status)
             self._send_own(exchange, head.status, lines, b"", False, grpc=True)
             return
+        if exchange.call is not None:
+            self._calls.sanitize(exchange, exchange.call, head)
         routed = exchange.routed
         if (
             routed is None
@@ -481,6 +485,8 @@ class Proxy(ExchangeHandler):
                 "101 without a matching upgrade",
             )
         elif self.router.is_answer(exchange, head):
+            if exchange.call is not None:
+                self._calls.sanitize(exchange, exchange.call, head)
             routed = exchange.routed
             if routed is not None and routed.plugins:
                 self._plugins.response(exchange, routed, head, b"", False)

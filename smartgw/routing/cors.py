@@ -15,6 +15,7 @@ EXPOSED: Final = (
     *(b"RateLimit-Policy", b"RateLimit", b"Retry-After", b"X-Failover-Cluster"),
     *(b"X-Smartgw-Request-Sent", b"X-Request-Id", b"Proxy-Status", b"X-Smartgw-Output-Cap"),
     *(b"X-RateLimit-Identity-Remaining", b"X-RateLimit-Identity-Quota-Remaining"),
+    *(b"X-RateLimit-Limit-Tokens", b"X-RateLimit-Remaining-Tokens", b"X-RateLimit-Reset-Tokens"),
 )
 """The gateway's response fields that scripts may read."""
 

@@ -87,10 +87,20 @@ class DeployedCall:
         app_id: the app whose hosts serve it.
         lines: the field lines for the host: the deployment and the salts.
         link_line: the same for the gateway of a peer.
+        cache_salt: the salt for the body of the call.
         others: the deployments to ask in turn if no cluster has a host for this one.
     """
 
-    __slots__ = ("app_id", "catalogue_id", "deployment_id", "lines", "link_line", "model", "others")
+    __slots__ = (
+        "app_id",
+        "cache_salt",
+        "catalogue_id",
+        "deployment_id",
+        "lines",
+        "link_line",
+        "model",
+        "others",
+    )
 
     def __init__(
         self,
@@ -107,6 +117,7 @@ class DeployedCall:
         self.deployment_id = deployment_id
         self.lines = lines
         self.link_line = link_line
+        self.cache_salt = ""
         self.others: list[DeployedCall] = []
 
 

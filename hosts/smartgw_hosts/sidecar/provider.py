@@ -13,7 +13,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from smartgw_hosts.guard import DEPLOYMENT_FIELD
+from smartgw_hosts.account_headers import (
+    ACCOUNT_REQUEST_HEADERS,
+    CREDENTIAL_HEADERS,
+    is_account_response_header,
+)
+from smartgw_hosts.guard import DEPLOYMENT_FIELD, SALT_LENGTH_HEADER
+from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.http.syntax import is_token, name_as_read
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.options import AppAddress
@@ -101,6 +107,8 @@ class Provider:
         ca_file: PEM certificates that replace the system's CAs.
         check: path and query of the health check.
         probe_host_header: warn if the app accepts only local names in the Host header.
+        cache_salt: whether the server gets the `cache_salt` field that gateways add to model
+            calls. By default a third party does not, because providers reject unknown fields.
 
     Raises:
         OSError: `ca_file` cannot be read or contains no certificates.
@@ -116,7 +124,9 @@ class Provider:
         ca_file: Path | None = None,
         check: str | None = None,
         probe_host_header: bool = False,
+        cache_salt: bool | None = None,
     ) -> None:
+        self._cache_salt = cache_salt
         self._fields = {name_as_read(field.name): field for field in fields}
         self._host_header = host_header
         self._probe_host_header = probe_host_header
@@ -147,6 +157,14 @@ class Provider:
         # host logs in on behalf of the callers.
         self._third_party = https and (bool(self._fields) or not self._private_trust)
         self._replaces_host = self._third_party or self._host_header is not None
+        # Callers share the host's account there, so they may neither select nor see it.
+        self._hides_account = self._third_party and bool(self._fields)
+        self._replaced = frozenset(self._fields)
+        if self._hides_account:
+            self._replaced |= ACCOUNT_REQUEST_HEADERS
+            if not CREDENTIAL_HEADERS.isdisjoint(self._fields):
+                self._replaced |= CREDENTIAL_HEADERS
+        self._sends_salt = not self._third_party if self._cache_salt is None else self._cache_salt
         self.changes_requests = self._replaces_host or bool(self._fields or address.base_path)
 
     @property
@@ -178,10 +196,45 @@ class Provider:
             name = name_as_read(line.partition(b":")[0])
             if self._replaces_host and name == b"host":
                 kept.append(b"Host: " + self.own_host.encode())
-            elif name not in self._fields and not (self._third_party and name.startswith(_PRIVATE)):
+            elif name not in self._replaced and not (
+                self._third_party and name.startswith(_PRIVATE)
+            ):
                 kept.append(line)
         kept += self.file_headers(now)
         return b"\r\n".join(kept) + b"\r\n\r\n"
+
+    def omitted_salt(self, request: RequestHead) -> range:
+        """Return the positions in a request body that have a salt which this server must not get.
+
+        Gateways put the field right after the opening brace (contract 13.19).
+        """
+        if not self._sends_salt:
+            for line in request.lines:
+                name, _, value = line.partition(b":")
+                length = value.strip()
+                if name.lower() == SALT_LENGTH_HEADER and length.isdigit() and len(length) <= 3:
+                    return range(1, 1 + int(length))
+        return range(0)
+
+    def changed_response(self, head: bytes) -> bytes:
+        """Return a response head, without the empty line, as the gateway gets it."""
+        if not self._third_party:
+            return head
+        status, *lines = head.split(b"\r\n")
+        kept = [status]
+        for line in lines:
+            name = name_as_read(line.partition(b":")[0])
+            is_hidden = self._hides_account and is_account_response_header(name)
+            if name != b"set-cookie" and not is_hidden:
+                kept.append(line)
+        return b"\r\n".join(kept)
+
+
+def blanked(payload: bytes, offset: int, positions: range) -> bytes:
+    """Return the part of a body from `offset`, with spaces at these positions of the body."""
+    start = max(0, positions.start - offset)
+    end = min(len(payload), positions.stop - offset)
+    return payload[:start] + b" " * (end - start) + payload[end:] if start < end else payload
 
 
 def unverified_tls() -> ssl.SSLContext:

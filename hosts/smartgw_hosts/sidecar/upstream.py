@@ -45,7 +45,7 @@ from smartgw_hosts.sidecar.checks import (
     host_header_advice,
 )
 from smartgw_hosts.sidecar.options import format_pinned_key
-from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.provider import Provider, blanked
 from smartgw_hosts.sidecar.replies import ANSWER_FIELD
 from smartgw_hosts.tasks import wait_at_most
 
@@ -170,6 +170,8 @@ class AppConnection(asyncio.Protocol):
         self._until_close = False
         self._keep_alive = False
         self._private = False  # the app may have logged this connection in as one client
+        self._salt = range(0)  # the positions in the request body to overwrite
+        self._body_sent = 0
         self._spoke = False  # something has come since the last request
         self.reusable = False
         self.idle_since = 0.0
@@ -199,11 +201,16 @@ class AppConnection(asyncio.Protocol):
         self.reusable = False
         self._private = authenticates_connection(head)
         provider = self._pool.provider
+        self._salt = range(0) if provider is None else provider.omitted_salt(request)
+        self._body_sent = 0
         self.transport.write(head if provider is None else provider.changed(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
         if payload and self._request is not None:
+            if self._body_sent < self._salt.stop:
+                payload = blanked(payload, self._body_sent, self._salt)
+                self._body_sent += len(payload)
             chunked = self._request.length == CHUNKED
             self.transport.write(chunk(payload) if chunked else payload)
 
@@ -302,6 +309,10 @@ class AppConnection(asyncio.Protocol):
         self._took(end + 4)
         response = parse_response(raw, NAMES, BOUNDS, self._request.method)
         raw = mended(raw) or raw
+        provider = self._pool.provider
+        if provider is not None and (changed := provider.changed_response(raw)) != raw:
+            raw = changed
+            response = parse_response(raw, NAMES, BOUNDS, self._request.method)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switches protocols, which was not asked for")

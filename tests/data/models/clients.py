@@ -50,6 +50,17 @@ with theirs.messages.stream(model="m", max_tokens=9, messages=HELLO) as stream:
     tell("messages stream", stream.get_final_text() == "You said: hello there")
 tell("count", theirs.messages.count_tokens(model="m", messages=HELLO).input_tokens)
 
+raw = chat.with_raw_response.create(model="m", messages=HELLO)
+tell("token headers", 0 < int(raw.headers["x-ratelimit-remaining-tokens"]) < 250_000)
+for create in (chat.create, theirs.messages.create):
+    try:
+        create(model="m", messages=HELLO, max_tokens=-7)
+    except (openai.BadRequestError, anthropic.BadRequestError) as invalid:
+        message = invalid.body.get("error", invalid.body)["message"]
+        tell(message, "`max_tokens`" in message and "-7" in message and message in str(invalid))
+    else:
+        sys.exit("a negative max_tokens was accepted")
+
 for error, call in (
     (openai.BadRequestError, lambda: chat.create(model="m", messages=HELLO, max_tokens=0)),
     (openai.NotFoundError, lambda: ours.audio.speech.create(model="m", input="x", voice="y")),

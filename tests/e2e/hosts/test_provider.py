@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import ssl
 import subprocess
@@ -13,9 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.calls.cache_salt import with_salt
 from smartgw_certs.local import new_authority
+from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.sidecar.provider import FRESH_SECONDS, FieldFile, Provider, read_field
+from smartgw_hosts.sidecar.provider import FRESH_SECONDS, FieldFile, Provider, blanked, read_field
+from smartgw_hosts.sidecar.upstream import BOUNDS, NAMES
 from tests.support.budget_gateway import CHAT, Metered, model
 from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until
 from tests.support.servers import free_port
@@ -43,7 +47,8 @@ def provider(folder: Path) -> Upstream:
         with context.wrap_socket(connection.socket, server_side=True) as connection.socket:
             while (request := connection.head()).method == "POST":
                 model(connection, request)
-            connection.reply(LARGE, "200 OK", "Connection: close")
+            account = "Set-Cookie: a=b", "OpenAI-Organization: ours"
+            connection.reply(LARGE, "200 OK", "Connection: close", *account)
 
     return Upstream(serve)
 
@@ -81,8 +86,44 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
         for private in (b"127.0.0.1", b"cookie", b"smartgw", hostname.encode()):
             assert private not in request.head.lower()
         assert gateway.ask(hostname, "/v1/models").body == LARGE
+        # A catalog adds its salt, which providers reject as an unknown field.
+        catalog = cluster.new_app()
+        metered.put(catalog, catalogue={"models": {"m": [{"id": "a", "app": app}]}, "default": "m"})
+        answer = gateway.ask(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=CALL)
+        assert b"[DONE]" in answer.body
+        assert b"salt" not in far.requests[-1].head + far.requests[-1].body
+        # Without the protocol `llm`, only the host protects the account.
+        metered.put(app)
+        answer = gateway.ask(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
+        assert answer.body == LARGE
+        assert not answer.all("set-cookie") + answer.all("openai-organization")
+        assert not far.requests[-1].all("openai-project") + far.requests[-1].all("x-api-key")
         key.write_text("Bearer sk-second")
         wait_until(lambda: sent() == "Bearer sk-second")
+
+
+@pytest.mark.parametrize(
+    ("url", "option", "is_sent"),
+    [
+        ("http://a:1", None, True),
+        ("http://a:1", False, False),
+        ("https://a:1", None, False),
+        ("https://a:1", True, True),
+    ],
+)
+def test_the_cache_salt_is_omitted_where_it_would_be_rejected(
+    url: str, option: bool | None, is_sent: bool
+) -> None:
+    """13.19: wherever the body is split."""
+    parts, line = with_salt([b" ", b' {"model": "m"}'], "secret")
+    body = b"".join(parts)
+    request = parse_request(b"POST / HTTP/1.1\r\nHost: a\r\n" + line, NAMES, BOUNDS)
+    salt = Provider(parse_address(url), cache_salt=option).omitted_salt(request)
+    expected = {"model": "m"} | ({"cache_salt": "secret"} if is_sent else {})
+    for cut in range(len(body)):
+        sent = blanked(body[:cut], 0, salt) + blanked(body[cut:], cut, salt)
+        assert len(sent) == len(body)
+        assert json.loads(sent) == expected
 
 
 def test_a_broken_file_leaves_the_last_key(

@@ -26,10 +26,12 @@ def serve(connection: Connection) -> None:
         told = {
             "deployment": request.one("x-smartgw-deployment"),
             "salt": request.one("x-smartgw-cache-salt"),
+            "project": request.all("openai-project"),
             "call": json.loads(request.body),
             "usage": {"prompt_tokens": USED, "completion_tokens": 0},
         }
-        connection.reply(json.dumps(told).encode(), "200 OK", "Content-Type: application/json")
+        lines = "Content-Type: application/json", "Set-Cookie: a=b", "OpenAI-Organization: ours"
+        connection.reply(json.dumps(told).encode(), "200 OK", *lines)
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +61,14 @@ def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> N
     """13.17: a POST too, whoever owns the app, with the deployment and the salts."""
     hostname = catalogue(clusters, "acme", FAR)
     call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
+    body = json.dumps({"Cache_Salt": "mine", **call}).encode()
     for gateway in clusters.gateways.values():
-        told = json.loads(gateway.ask(hostname, CHAT, "POST", body=json.dumps(call).encode()).body)
+        answer = gateway.ask(hostname, CHAT, "POST", "OpenAI-Project: other", body=body)
+        assert not answer.all("openai-organization") + answer.all("set-cookie")
+        assert answer.one("x-ratelimit-limit-tokens") == "250000"
+        told = json.loads(answer.body)
+        assert told["project"] == []
+        assert told["call"].pop("cache_salt") == told["salt"]
         assert (told["deployment"], told["call"], len(told["salt"])) == ("far", call, 43)
 
 
@@ -70,9 +78,10 @@ def test_the_peer_charges_the_budgets_of_the_catalogue(clusters: Federation) -> 
     near, far = clusters.gateways.values()
     for number, gateway in enumerate((near, far, near)):
         answer = gateway.ask(hostname, CHAT, "POST", body=b"{}")
-        assert json.loads(answer.body)["call"] == {"model": "m", "max_tokens": 100}
+        told = json.loads(answer.body)
+        assert told["call"] == {"cache_salt": told["salt"], "model": "m", "max_tokens": 100}
         assert left_of(answer, "caller-day") == 300 - number * USED - 164
-    refused = near.ask(hostname, CHAT, "POST", body=b"{}")
+    refused = near.ask(hostname, CHAT, "POST", body=b'{"max_tokens": 100}')
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (429, "rate_limited")
 
 

@@ -135,7 +135,9 @@ def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, 
     """13.15: wherever in the body the model stands."""
     body = b'{"max_tokens": 5,"prompt":"%b" , "model":"llama-3"}' % (b"no words " * 2_300_000)
     assert call(gateway, body, path="/v1/completions").status == 200
-    assert hosts["llama"].upstream.requests[-1].body == body
+    request = hosts["llama"].upstream.requests[-1]
+    salt = request.one("x-smartgw-cache-salt").encode()
+    assert request.body == b'{"cache_salt": "%b", %b' % (salt, body[1:])
 
 
 def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:

@@ -1,0 +1,201 @@
+"""Cache salts, and what model clients see: messages, token headers, model lists, no accounts."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from smartgw.calls.model_list import MAX_BYTES
+from tests.support.api_keys import make_key
+from tests.support.budget_gateway import CHAT, Metered, stream
+from tests.support.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.raw_http import Answer
+from tests.support.upstreams import Connection
+
+ACCOUNT_HEADERS = (
+    *("Set-Cookie", "openai-organization", "OpenAI_Project", "anthropic-organization-id"),
+    *("anthropic-ratelimit-tokens-remaining", "x-ratelimit-remaining-requests", "Alt-Svc"),
+    *("x-litellm-key-spend", "x-ms-region", "X-Acme-Account-Id"),
+)
+OTHER_HEADERS = ("Retry-After", "request-id", "openai-processing-ms", "Mcp-Session-Id")
+LISTED = {"data": [{"id": "small"}, {"id": "large"}], "models": [{"name": "large"}]}
+
+
+def serve(connection: Connection) -> None:
+    """Answer as a provider does. The query of `/v1/models` selects the kind of response."""
+    while True:
+        request = connection.request()
+        listed = json.dumps(LISTED).encode()
+        if request.raw_target.endswith(b"?chunked"):
+            stream(connection, [listed[:20], listed[20:]])
+        elif request.raw_target.endswith(b"?long"):
+            connection.reply(listed + b" " * (MAX_BYTES // 2))
+        elif request.raw_target.endswith(b"?huge"):
+            connection.reply(listed + b" " * MAX_BYTES)
+        elif request.method == "GET":
+            connection.reply(listed)
+        else:
+            lines = [f"{name}: a=1" for name in (*ACCOUNT_HEADERS, *OTHER_HEADERS)]
+            lines += ["Set-Cookie: server=1", "Vary: Accept"]
+            usage = b'{"usage": {"prompt_tokens": 900, "completion_tokens": 0}}'
+            connection.reply(usage, "200 OK", "Content-Type: application/json", *lines)
+
+
+@pytest.fixture(scope="module")
+def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
+    with Metered(tmp_path_factory.mktemp("clients")) as metered:
+        yield metered
+
+
+@pytest.fixture(scope="module")
+def host(metered: Metered) -> Host:
+    return metered.app(serve, callers=["anyone", "keys"])
+
+
+def catalog(metered: Metered, host: Host, **record: Any) -> str:
+    """Return the app id of a new catalog with the models `small` and `large`."""
+    app = metered.cluster.new_app()
+    models = {name: [{"id": "gpu", "app": host.app}] for name in ("small", "large")}
+    metered.put(app, catalogue={"models": models, "default": "small"}, **record)
+    return app
+
+
+def post(metered: Metered, app: str, body: object, *lines: str, path: str = CHAT) -> Answer:
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return metered.gateway.ask(f"{app}.{BASE_DOMAIN}", path, "POST", *lines, body=data)
+
+
+def get(metered: Metered, app: str, path: str, *lines: str) -> Answer:
+    return metered.gateway.ask(f"{app}.{BASE_DOMAIN}", path, "GET", *lines)
+
+
+def key_for(metered: Metered, app: str, model: str) -> str:
+    """Return the header line with a new key for one model."""
+    _, key = make_key(metered.gateway, app, models=[model])
+    line = f"Authorization: Bearer {key}"
+    wait_until(lambda: get(metered, app, "/v1/models", line).status == 200, what="the key")
+    return line
+
+
+def message(answer: Answer) -> str:
+    return str(json.loads(answer.body)["error"]["message"])
+
+
+def test_each_catalog_has_its_own_salt_in_the_body(metered: Metered, host: Host) -> None:
+    """13.19: in every format that an engine may cache."""
+    salts = []
+    for app in (catalog(metered, host), catalog(metered, host)):
+        for operation in ("chat/completions", "completions", "responses", "messages", "embeddings"):
+            assert post(metered, app, {}, path=f"/v1/{operation}").status == 200
+            request = host.upstream.requests[-1]
+            salts.append(json.loads(request.body)["cache_salt"])
+            assert salts[-1] == request.one("x-smartgw-cache-salt")
+    assert len(set(salts)) == 2
+
+
+def test_a_client_cannot_choose_its_salt(metered: Metered, host: Host) -> None:
+    """13.19: in no spelling, position or type."""
+    app = catalog(metered, host)
+    for body in (
+        b'{"cache_salt": "mine"}',
+        b' \n{ "cache_salt" : "mine" , "user": "a,b" } ',
+        b'{"user": "a,b", "cache\\u005fsalt": {"mine": [1, 2]}}',
+        b'{"Cache_Salt": "mine", "cacheSalt": null, "user": "a,b", "CACHE-SALT": "mine", "n": 1}',
+        '{"user": "a,b", "cache_\u017falt": "mine", "cache_salt\\u0000x": "mine"}'.encode(),
+        b'{"cache_salt": "%b", "user": "a,b"}' % (b"mine" * 40_000),
+    ):
+        assert post(metered, app, body, "X-Smartgw-Salt-Length: 1").status == 200
+        request = host.upstream.requests[-1]
+        sent = json.loads(request.body)
+        assert sent.pop("cache_salt") == request.one("x-smartgw-cache-salt")
+        assert sent.keys() <= {"user", "n", "model", "max_tokens"}
+        assert sent.get("user") == json.loads(body).get("user")
+        assert b"mine" not in request.body
+        assert request.one("x-smartgw-salt-length") != "1"
+    nested = post(metered, app, {"extra_body": {"cacheSalt": "mine"}})
+    assert "`extra_body` must not contain `cache_salt`" in message(nested)
+
+
+def test_error_messages_give_the_reason_with_actual_values(metered: Metered, host: Host) -> None:
+    """14.19: the SDKs show only `message`."""
+    app = catalog(metered, host, callers=["keys"], budget={"caller": 5_000})
+    key = key_for(metered, app, "small")
+    for body, parts in (
+        ({"n": 500}, ("`n` must be an integer between 1 and 128, but is 500.",)),
+        ({"stream": "secret"}, ("`stream` must be true or false, but is a string.",)),
+        ({"model": "large"}, ("may use 'small', but not 'large'",)),
+        ({"max_tokens": 9_000}, ("the limit is 5,000", "9,000 tokens")),
+    ):
+        text = message(post(metered, app, body, key))
+        assert all(part in text for part in parts), text
+    unknown = post(metered, catalog(metered, host), {"model": "smal"})
+    assert "choose one of 'large', 'small'" in message(unknown)
+
+
+def test_token_headers_describe_the_tightest_budget(metered: Metered, host: Host) -> None:
+    """14.19: in OpenAI's format, on a 429 too."""
+    answer = post(metered, catalog(metered, host, budget={"app": 6_000}), {"max_tokens": 2_900})
+    assert answer.one("x-ratelimit-limit-tokens") == "6000"
+    assert 3_000 < int(answer.one("x-ratelimit-remaining-tokens")) < 3_100
+    assert answer.one("x-ratelimit-reset-tokens") == "30s"
+
+    daily = catalog(metered, host, budget={"day": 1_000})
+
+    def rejected() -> Answer | None:
+        answer = post(metered, daily, {"max_tokens": 500})
+        return answer if answer.status == 429 else None
+
+    answer = next(filter(None, (rejected() for _ in range(4))))  # a day may end in between
+    assert answer.one("x-ratelimit-limit-tokens") == "1000"
+    assert answer.one("x-ratelimit-remaining-tokens") == "100"
+    assert re.fullmatch(r"(\d+h)?(\d+m)?\d+s", answer.one("x-ratelimit-reset-tokens"))
+    assert "the caller's daily budget has 100 of 1,000 left" in message(answer)
+
+
+@pytest.mark.parametrize("is_catalog", [True, False])
+def test_a_key_sees_only_its_models(metered: Metered, host: Host, is_catalog: bool) -> None:
+    """14.9: another model looks like one that does not exist."""
+    app = catalog(metered, host, callers=["anyone", "keys"]) if is_catalog else host.app
+    key = key_for(metered, app, "sm*")
+    for query in ("", "?chunked", "?long"):
+        answer = get(metered, app, f"/v1/models{query}", key, "Accept-Encoding: gzip")
+        assert [model["id"] for model in json.loads(answer.body)["data"]] == ["small"]
+        assert b"large" not in answer.body
+    if not is_catalog:
+        assert host.upstream.requests[-1].one("accept-encoding") == "identity"
+    assert b"large" not in get(metered, app, "/v1/models?huge", key).body
+    assert b"large" in get(metered, app, "/v1/models").body
+    assert get(metered, app, "/v1/models/small", key).status == 200
+    hidden, missing = (get(metered, app, f"/v1/models/{name}", key) for name in ("large", "no"))
+    assert hidden.status == missing.status == 404
+    assert message(hidden) == message(missing)
+    assert "large" not in message(hidden)
+
+
+@pytest.mark.parametrize("is_catalog", [True, False])
+def test_account_headers_do_not_pass(metered: Metered, host: Host, is_catalog: bool) -> None:
+    """14.25: in either direction."""
+    app = catalog(metered, host) if is_catalog else host.app
+    sent = "OpenAI-Organization: other", "openai_project: other", "anthropic-beta: tools"
+    answer = post(metered, app, {}, *sent)
+    assert [name for name in ACCOUNT_HEADERS if answer.all(name.lower())] == []
+    assert [name for name in OTHER_HEADERS if not answer.all(name.lower())] == []
+    assert b"other" not in host.upstream.requests[-1].head
+    assert host.upstream.requests[-1].one("anthropic-beta") == "tools"
+
+
+def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: Metered) -> None:
+    """14.25: the operator has asked for that cookie."""
+    host = metered.app(serve, sticky={"cookie": "server"})
+    cookies = post(metered, host.app, {}).all("set-cookie")
+    assert b"server=1" in cookies
+    assert b"a=1" not in cookies
+    host = metered.app(serve, protocol="http", budget={"caller": 100})
+    answer = post(metered, host.app, {}, "OpenAI-Project: own")
+    assert answer.one("openai-organization") == "a=1"
+    assert not answer.all("x-ratelimit-limit-tokens")
+    assert host.upstream.requests[-1].one("openai-project") == "own"
