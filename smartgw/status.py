@@ -204,6 +204,7 @@ _COUNTERS = {
     "epochs_differed": "Forwarded requests between gateways with different directories.",
     "misplaced": "Writes that a host refused because another cluster owns the app.",
     "passed_on": "Requests that the next upstream of a route got, because the first had no host.",
+    "model_cooldowns": "How often a model server began a cooldown.",
     "marks": "Valid forward tokens.",
 }
 # The name of the label, and what is counted.
@@ -211,6 +212,7 @@ _LABELLED = {
     "own_errors": ("reason", "Error responses of the gateway itself."),
     "capacity_delayed": ("limit", "Requests that had to wait because of a capacity limit."),
     "capacity_rejected": ("limit", "Requests and connections rejected by a capacity limit."),
+    "model_fallbacks": ("reason", "Calls that moved from one model server to another."),
     "limited": ("window", "Requests over the rate limit, by kind of window."),
     "store_faults": ("reason", "Failures of the store of the rate limits."),
     "handshakes_failed": ("reason", "Failed TLS handshakes of clients and peers."),

@@ -167,6 +167,9 @@ class ExplainedAttempt(Model):
     set_aside: bool = Field(examples=[False])
     hosts: list[ExplainedHost]
     hosts_total: int | None = Field(examples=[1])
+    deployment: str | None = Field(
+        default=None, examples=[None], description="The deployment, if the app is a catalog."
+    )
 
 
 class UnroutedHost(Model):

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
@@ -206,9 +206,33 @@ def write_terms(terms: AppTerms | None) -> dict[str, object]:
 
 def _catalogue(value: object) -> Catalogue | None:
     try:
-        return read_catalogue(value)
+        catalogue = read_catalogue(value)
     except ValueError as error:
         raise ValueError(f"catalogue: {error}") from None
+    if catalogue is None:
+        return None
+    for model, deployments in catalogue.models.items():
+        for deployment in deployments:
+            try:
+                override_llm(LlmTerms(), deployment.llm)
+            except ValueError as error:
+                where = f'model "{model}", deployment "{deployment.deployment_id}"'
+                raise ValueError(f"catalogue: {where}: {error}") from None
+    return catalogue
+
+
+def override_llm(terms: LlmTerms, overrides: Mapping[str, object]) -> LlmTerms:
+    """Return a catalog's `llm` settings with the fields that a deployment overrides.
+
+    Raises:
+        ValueError: a field is invalid.
+    """
+    if not overrides:
+        return terms
+    if "paths" in overrides:
+        raise ValueError("llm: paths applies to the whole catalog; set it in the catalog's llm")
+    parsed = read_llm(overrides)
+    return replace(terms, **{name: getattr(parsed, name) for name in overrides})
 
 
 def read_callers(value: object) -> tuple[bool, bool, bool, tuple[IssuerRule, ...]]:

@@ -3,9 +3,10 @@
 from typing import Final
 
 from smartgw.callers.consumer import Consumer
-from smartgw.callers.terms import AppTerms, TokenWeights, UnitBudgets
+from smartgw.callers.terms import AppTerms, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.calls.caller_budgets import CallerBudgets
 from smartgw.calls.cap_refusal import HeldRefusal
+from smartgw.calls.fallback import Fallback
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.model_list import ModelListFilter
 from smartgw.calls.operations import CallFormat
@@ -22,6 +23,8 @@ class MeteredCall:
 
     Attributes:
         terms: those of the app.
+        llm: the settings that apply to the call, which its deployment may override.
+        fallback: None unless the app serves models.
         format: None if the price is fixed.
         units: the price, or what is reserved.
         budget: the capacities that count for this caller.
@@ -52,12 +55,15 @@ class MeteredCall:
         *("paid", "room", "settled", "stored", "taken", "terms", "units", "usage", "whole"),
         *("corrections", "refits", "refusal", "renamed"),
         *("cache_salt", "model_list"),
+        *("fallback", "llm"),
     )
 
     def __init__(
         self, terms: AppTerms, operation: CallFormat | int, consumer: Consumer | None
     ) -> None:
         self.terms = terms
+        self.llm: LlmTerms | None = terms.llm
+        self.fallback = None if terms.llm is None else Fallback()
         self.format = None if isinstance(operation, int) else operation
         self.units = operation if isinstance(operation, int) else 0
         self.budget = _budget(terms, consumer)
@@ -121,7 +127,7 @@ class MeteredCall:
         if not self.attempts or self.paid:
             self.settled = Settled(0) if self.asked else None
             return -self.units
-        llm = self.terms.llm
+        llm = self.llm
         weights = _NO_WEIGHTS if llm is None else llm.weights
         plan = self.plan
         self.settled = settle(

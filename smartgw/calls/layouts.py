@@ -148,7 +148,7 @@ _BLOCK: Final = Layout(
 
 _OPTIONS: Final = _plain((*OUTPUT_LIMITS, *OUTPUT_MINIMUMS, *ANSWER_COUNTS))
 _EVERY_CALL: Final = {
-    **_plain(("model", "stream")),
+    **_plain(("model", "stream", "store", "background")),
     "stream_options": Layout(_plain(("include_usage",))),
 }
 _GENERATION: Final = {**_EVERY_CALL, **_OPTIONS, **dict.fromkeys(OPTION_GROUPS, Layout(_OPTIONS))}

@@ -107,11 +107,9 @@ FORMATS: Final = {
 }
 """By path. All are POST."""
 
-_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
-_UNIT: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in _COUNTS)}
+TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
+_UNIT: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in TOKEN_COUNTS)}
 """Methods and paths that cost a unit."""
-CHANGELESS: Final = frozenset((*FORMATS, *_COUNTS)) - {b"/v1/responses"}
-"""Paths whose POSTs change nothing (contract 13.20). Those with a price of their own may upload."""
 LLM_PATHS: Final = (
     "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
     "DELETE /v1/responses/{id}; POST "
@@ -171,7 +169,7 @@ def find_rewritten(
 def takes_model(target: bytes) -> bool:
     """Return whether an operation with a fixed price is known to have a `model` field."""
     path = target.partition(b"?")[0]
-    return path in _COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
+    return path in TOKEN_COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
 def model_in(terms: AppTerms, target: bytes) -> str | None:

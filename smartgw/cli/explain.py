@@ -225,7 +225,8 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
     for number, attempt in enumerate(found["attempts"]):
         word = "first" if not number else "then"
         aside = ", set aside for it keeps failing" if attempt["set_aside"] else ""
-        yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{aside}"
+        deployment = f", deployment {attempt['deployment']}" if attempt.get("deployment") else ""
+        yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{deployment}{aside}"
         if attempt["hosts"]:
             rows = [("HOST", "ADDRESS", "WEIGHT", "IN FLIGHT", "")]
             rows += [

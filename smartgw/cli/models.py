@@ -1,6 +1,8 @@
 """`smartgw models`: the models of catalogues, and their deployments (contract 13.14, 12.4)."""
 
 import argparse
+import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -9,7 +11,7 @@ from smartgw.cli.apps import change
 from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, action, done, endpoints, listed
 from smartgw.cli.layout import listing, tell
 from smartgw.cli.parser import argument, checked
-from smartgw.models.catalogue import MAX_WEIGHT
+from smartgw.models.catalogue import ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 
 HELP = "serve models by name: list, add and remove them"
@@ -18,11 +20,18 @@ A catalogue is an app that has models instead of hosts. Its clients name a model
 model's deployments gets the call. A deployment is an id and the app whose hosts serve it. `set`
 makes the catalogue if there is none. What is changed is in force within two seconds.
 
+Options of a deployment follow it after commas: `priority` (lower numbers are tried first, default
+0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap` or
+`weights.output`. A call falls back to the next host and deployment when a server is unreachable or
+responds with 429, 503 or 529.
+
 {WHERE}
 examples:
   smartgw models
   smartgw models set acme llama-3 stable=llama
   smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
+  smartgw models set acme llama-3 gpu=llama spare=provider,priority=1,model=llama-3-70b
+  smartgw models set acme llama-3 --fallback-on 500,502
   smartgw models set acme llama-3 --default yes
   smartgw models remove acme llama-3
 """
@@ -31,6 +40,7 @@ _SHARED_CACHE = (
     "Note: tenants that share a host also share its prompt cache, unless the engine supports\n"
     "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/models.md)."
 )
+_OPTION = re.compile(r",([a-z_.]+)=")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -41,7 +51,9 @@ def run(args: argparse.Namespace) -> int:
     def changed(app: Mapping[str, Any]) -> dict[str, Any]:
         catalogue = dict(app.get("catalogue") or {"models": {}, "default": None})
         models = catalogue["models"] = dict(catalogue["models"])
+        fallback_on = catalogue["fallback_on"] = dict(catalogue.get("fallback_on", {}))
         if args.action == "remove":
+            fallback_on.pop(args.model, None)
             if models.pop(args.model, None) is None:
                 raise CommandError(f"{args.app} has no model {args.model}; smartgw models")
             if catalogue["default"] == args.model:
@@ -49,6 +61,8 @@ def run(args: argparse.Namespace) -> int:
             return {"catalogue": catalogue}
         if args.deployments or args.model not in models:
             models[args.model] = args.deployments
+        if args.fallback_on is not None:
+            fallback_on[args.model] = args.fallback_on
         if args.default is not None:
             catalogue["default"] = args.model if args.default == "yes" else None
         return {"catalogue": catalogue, "protocol": "llm"}
@@ -75,14 +89,62 @@ def _table(catalogues: Mapping[str, Any]) -> Iterator[str]:
     rows = []
     for app_id, catalogue in catalogues.items():
         for model, deployments in catalogue["models"].items():
-            shown = [f"{one['id']}={one['app']}:{one['weight']}" for one in deployments]
+            shown = [_format_deployment(one) for one in deployments]
+            if statuses := catalogue.get("fallback_on", {}).get(model):
+                shown.append(f"also falls back on {' and '.join(map(str, statuses))}")
             default = " (default)" if model == catalogue["default"] else ""
             rows.append((app_id, model + default, ", ".join(shown) or "-"))
     none = "no app is a catalogue; smartgw models set APP MODEL ID=APP"
     return listing(("CATALOGUE", "MODEL", "DEPLOYMENTS"), rows, none)
 
 
+def _format_deployment(deployment: Mapping[str, Any]) -> str:
+    """Return a deployment as `set` accepts it."""
+    options = {"priority": deployment.get("priority") or None}
+    for name, value in deployment.get("llm", {}).items():
+        if isinstance(value, Mapping):
+            options |= {f"{name}.{key}": each for key, each in value.items()}
+        else:
+            options[name] = value
+    shown = "".join(f",{name}={value}" for name, value in options.items() if value is not None)
+    return f"{deployment['id']}={deployment['app']}:{deployment['weight']}{shown}"
+
+
 def _deployment(text: str) -> dict[str, Any]:
+    """Parse `ID=APP[:WEIGHT][,OPTION=VALUE...]`. The gateway validates the options."""
+    target, *options = _OPTION.split(text)
+    deployment = _target(target)
+    for name, value in zip(options[::2], options[1::2], strict=True):
+        parsed = value if name == "model" else _option_value(value)
+        if name == "priority":
+            deployment[name] = parsed
+            continue
+        group, dot, key = name.partition(".")
+        llm = deployment.setdefault("llm", {})
+        if not dot:
+            llm[name] = parsed
+        elif isinstance(llm.setdefault(group, {}), dict):
+            llm[group][key] = parsed
+        else:
+            raise ValueError(f"{text!r} sets both {group} and {name}")
+    return deployment
+
+
+def _option_value(text: str) -> object:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+def _statuses(text: str) -> list[int]:
+    words = [] if text == "none" else text.split(",")
+    if not {*words} <= {str(status) for status in ERROR_STATUSES}:
+        raise ValueError(f"{text!r} must be 500, 502, 500,502 or none")
+    return sorted({int(word) for word in words})
+
+
+def _target(text: str) -> dict[str, Any]:
     deployment_id, equals, app = text.partition("=")
     if not equals:
         raise ValueError(f"{text!r} is not ID=APP or ID=APP:WEIGHT")
@@ -106,7 +168,15 @@ ACTIONS = {
             nargs="*",
             metavar="ID=APP:WEIGHT",
             type=checked(_deployment),
-            help="whose hosts serve it, and their share of the calls (default: 1)",
+            help="whose hosts serve it, and their share of the calls (default: 1); "
+            "options such as ,priority=1 or ,model=NAME may follow",
+        ),
+        argument(
+            "--fallback-on",
+            metavar="STATUSES",
+            type=checked(_statuses),
+            help="also fall back after 500, 502 or 500,502, although the call may have run; "
+            "none turns this off",
         ),
         argument("--default", choices=("yes", "no"), help="whether calls without a model get it"),
     ),

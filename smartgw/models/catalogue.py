@@ -3,14 +3,13 @@
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from smartgw.errors import Reason
 from smartgw.rules.document import RulesFault, RulesRefused
 from smartgw.rules.form import RulesForm
 from smartgw_hosts.protocol.ids import check_app_id, check_id, check_text
@@ -19,6 +18,9 @@ MAX_MODELS: Final = 1_000
 MAX_DEPLOYMENTS: Final = 16
 """Of one model."""
 MAX_WEIGHT: Final = 1_000_000
+MAX_PRIORITY: Final = 1_000
+ERROR_STATUSES: Final = (500, 502)
+"""Statuses after which a model may opt in to fallback, although the call may have run."""
 
 
 class Standing(Enum):
@@ -28,7 +30,7 @@ class Standing(Enum):
     FULL = auto()
     """All healthy hosts have as many requests as they allow."""
     AWAY = auto()
-    """It has no healthy host, or is suspended."""
+    """It has no healthy host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +38,16 @@ class Deployment:
     """One way to serve a model: the hosts of an app.
 
     Attributes:
-        weight: its share of the requests. 0: none.
+        weight: its share of the requests among deployments of the same priority. 0: none.
+        priority: deployments with a higher number get a call only if those with lower ones fail.
+        llm: the fields of the catalog's `llm` settings that differ for this deployment, as JSON.
     """
 
     deployment_id: str
     app_id: str
     weight: int = 1
+    priority: int = 0
+    llm: Mapping[str, object] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,30 +57,57 @@ class Catalogue:
     Attributes:
         models: the deployments of each model, sorted by its name.
         default: the model of calls that name none.
+        fallback_on: by model, the `ERROR_STATUSES` after which another server gets the call.
     """
 
     models: Mapping[str, tuple[Deployment, ...]]
     default: str | None = None
+    fallback_on: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
 
-def choose(
-    catalogue: Catalogue, model: str, standing: Callable[[str], Standing], number: float
-) -> Deployment | Reason:
-    """Return the deployment for a call of a model, or why there is none.
+class Candidate(NamedTuple):
+    """A deployment at the hosts of this cluster, or at those of peer clusters (`remote`)."""
 
-    Names are compared byte for byte. `standing` tells of an app by its id, `number` is a random one
-    in [0, 1).
+    deployment: Deployment
+    remote: bool
+
+
+def candidates(
+    deployments: Sequence[Deployment],
+    standings: Mapping[str, Standing],
+    number: Callable[[], float],
+    *,
+    peers: bool,
+) -> list[Candidate]:
+    """Return the order in which a call tries the deployments of its model.
+
+    Lower priority numbers come first. Within a priority, this cluster comes before its peers, and
+    the order is drawn by weight. Deployments without an available local host are tried here last,
+    because a host may have returned by then.
+
+    Args:
+        standings: the state of the local hosts by app id. Apps that are not active are missing.
+        number: returns random numbers in [0, 1).
+        peers: whether other clusters may serve the call.
+
+    Returns:
+        An empty list if nothing can serve the call now.
     """
-    deployments = catalogue.models.get(model)
-    if deployments is None:
-        return Reason.MODEL_NOT_FOUND
-    standings = [standing(one.app_id) if one.weight else Standing.AWAY for one in deployments]
-    serving = [
-        one for one, found in zip(deployments, standings, strict=True) if found is Standing.SERVING
-    ]
-    if not serving:
-        return Reason.SATURATED if Standing.FULL in standings else Reason.NO_UPSTREAM
-    return draw(serving, number)
+    active = [one for one in deployments if one.weight and one.app_id in standings]
+    order: list[Candidate] = []
+    unavailable: list[Candidate] = []
+    for priority in sorted({one.priority for one in active}):
+        tier = [one for one in active if one.priority == priority]
+        serving = [one for one in tier if standings[one.app_id] is Standing.SERVING]
+        order += [Candidate(one, remote=False) for one in draw_all(serving, number)]
+        if peers:
+            order += [Candidate(one, remote=True) for one in draw_all(tier, number)]
+        unavailable += [
+            Candidate(one, remote=False)
+            for one in tier
+            if standings[one.app_id] is not Standing.SERVING
+        ]
+    return order + unavailable if order else []
 
 
 def draw(deployments: Sequence[Deployment], number: float) -> Deployment:
@@ -121,10 +154,11 @@ def read_catalogue(value: object) -> Catalogue | None:
     default = form.value("default")
     if default is not None and not (isinstance(default, str) and default in models):
         form.refuse("default", "is none of the models")
+    fallback_on = _fallback_on(form.form("fallback_on"), models)
     form.end()
     if faults:
         raise RulesRefused(*faults)
-    return Catalogue(models, None if default is None else str(default))
+    return Catalogue(models, None if default is None else str(default), fallback_on)
 
 
 def write_catalogue(catalogue: Catalogue | None) -> dict[str, Any] | None:
@@ -132,13 +166,26 @@ def write_catalogue(catalogue: Catalogue | None) -> dict[str, Any] | None:
     if catalogue is None:
         return None
     models = {
-        name: [
-            {"id": one.deployment_id, "app": one.app_id, "weight": one.weight}
-            for one in deployments
-        ]
+        name: [_write_deployment(one) for one in deployments]
         for name, deployments in catalogue.models.items()
     }
-    return {"models": models, "default": catalogue.default}
+    written: dict[str, Any] = {"models": models, "default": catalogue.default}
+    if catalogue.fallback_on:
+        written["fallback_on"] = {name: [*codes] for name, codes in catalogue.fallback_on.items()}
+    return written
+
+
+def _write_deployment(deployment: Deployment) -> dict[str, Any]:
+    written: dict[str, Any] = {
+        "id": deployment.deployment_id,
+        "app": deployment.app_id,
+        "weight": deployment.weight,
+    }
+    if deployment.priority:
+        written["priority"] = deployment.priority
+    if deployment.llm:
+        written["llm"] = dict(deployment.llm)
+    return written
 
 
 def _deployment(form: RulesForm) -> Deployment:
@@ -146,8 +193,25 @@ def _deployment(form: RulesForm) -> Deployment:
     _check(form, "id", partial(check_id, "the deployment's id"), deployment_id)
     _check(form, "app", check_app_id, app_id)
     weight = form.number("weight", 0, MAX_WEIGHT, 1)
+    priority = form.number("priority", 0, MAX_PRIORITY, 0)
+    # `read_terms` validates these fields, together with the settings that they override.
+    settings = form.form("llm")
+    llm = {name: value for name in settings if (value := settings.value(name)) is not None}
     form.end()
-    return Deployment(str(deployment_id), str(app_id), weight)
+    return Deployment(str(deployment_id), str(app_id), weight, priority, llm)
+
+
+def _fallback_on(form: RulesForm, models: Container[str]) -> dict[str, tuple[int, ...]]:
+    found: dict[str, tuple[int, ...]] = {}
+    for name in sorted(form):
+        statuses = [status for _, status in form.entries(name, len(ERROR_STATUSES), 0)]
+        if name not in models:
+            form.refuse(name, "is not one of the models")
+        elif any(status not in ERROR_STATUSES for status in statuses):
+            form.refuse(name, "may contain only 500 and 502; 429, 503 and 529 always fall back")
+        elif statuses:
+            found[name] = tuple(status for status in ERROR_STATUSES if status in statuses)
+    return found
 
 
 def _check(form: RulesForm, name: str, check: Callable[[object], str], value: object) -> None:

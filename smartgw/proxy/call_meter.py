@@ -21,6 +21,7 @@ from smartgw.calls.body_reader import BadCall
 from smartgw.calls.cache_salt import remove_client_salts, takes_salt, with_salt
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
+from smartgw.calls.fallback import DECLINED, is_repeatable
 from smartgw.calls.held_body import STEP, HeldBody
 from smartgw.calls.layouts import PLAIN, RESPONSES
 from smartgw.calls.model_list import ModelListFilter, is_model_list, retrieved_model
@@ -122,6 +123,7 @@ class CallMeter:
                 return reason
         needs_body = stored is not None or terms.catalogue is not None or _hides_model(exchange)
         if call.format is None and not needs_body and not _renames(request, terms.llm):
+            _allow_fallback(exchange, call, "")
             return None
         coded = [line for line in request.lines if _name(line) == b"content-encoding"]
         if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
@@ -289,17 +291,11 @@ class CallMeter:
                 reason = self._choose(exchange, catalogue, asked)
                 if reason is not None:
                     return reason
-                llm = self._catalogues.terms_for(exchange, llm)
-            if call.format is not None:
-                if catalogue is not None:
+                llm = self._catalogues.terms_for(exchange, catalogue, llm)
+                if call.format is not None:
                     remove_client_salts(body)
-                call.plan = plan(call.format, body, llm, call.most)
-                call.units = call.plan.reserved
-                deployed = None if exchange.routed is None else exchange.routed.deployed
-                if deployed is not None and takes_salt(call.format):
-                    call.cache_salt = deployed.cache_salt
-            elif body.size:
-                call.renamed = llm.model
+            _allow_fallback(exchange, call, asked)
+            self._plan(exchange, call, llm)
         except BadCall as error:
             return _bad(exchange, error)
         return None
@@ -312,10 +308,50 @@ class CallMeter:
         found = deployment_of(catalogue, model, home)
         return found if isinstance(found, Reason) else self._catalogues.pin(exchange, model, found)
 
+    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> None:
+        """Decide the reservation and the body changes under these settings. Raises BadCall."""
+        body = call.body
+        assert body is not None
+        call.llm = llm
+        if call.format is not None:
+            call.plan = plan(call.format, body, llm, call.most)
+            call.units = call.plan.reserved
+            deployed = None if exchange.routed is None else exchange.routed.deployed
+            if deployed is not None and takes_salt(call.format):
+                call.cache_salt = deployed.cache_salt
+        elif body.size:
+            call.renamed = llm.model
+
+    def _plan_again(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Replace the plan and the reservation of a call that has moved to another deployment.
+
+        Raises:
+            BadCall: the call is invalid under the settings of that deployment.
+        """
+        terms = call.terms
+        if terms.catalogue is None or terms.llm is None:
+            return
+        llm = self._catalogues.terms_for(exchange, terms.catalogue, terms.llm)
+        if llm == call.llm and not call.corrections:
+            return
+        if call.taken and call.charged is not None:
+            self._meter.settle(call.charged.budgets, -call.units, call.taken)
+        call.taken = 0
+        call.asked = False
+        call.refits = 0
+        call.corrections = 0
+        self._plan(exchange, call, llm)
+
     # ---- before the first host ----
 
     def reserve(self, exchange: Exchange, call: MeteredCall) -> bool:
         """Charge a call before a host gets it. Return False if it waits, or was refused."""
+        if call.fallback is not None and call.fallback.moved:
+            try:
+                self._plan_again(exchange, call)
+            except BadCall as error:
+                self._handler.give_up(exchange, _bad(exchange, error), str(error))
+                return False
         if call.asked or call.paid:
             return True
         call.asked = True
@@ -443,6 +479,8 @@ class CallMeter:
         reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
         if exchange.forward is not None and reached_peer:
             call.attempts = 0  # the cluster that has it now charges it
+        elif _sender_falls_back(exchange, call):
+            call.attempts = 0  # only the attempt that answers is charged
         change = call.settle(exchange.status)
         if change and call.taken and call.charged is not None:
             self._meter.settle(call.charged.budgets, change, call.taken)
@@ -494,7 +532,7 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
 def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:
     """Lower the gateway's cap after a refused charge. Return whether to charge again (14.14)."""
     planned = call.plan
-    llm = call.terms.llm
+    llm = call.llm
     if planned is None or llm is None or not planned.asks_cap or call.refits >= _MAX_REFITS:
         return False
     fitted = fit_remaining(
@@ -523,6 +561,28 @@ def _renames(request: RequestHead, llm: LlmTerms) -> bool:
     return media_type == b"application/json" or is_form(media_type)
 
 
+def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
+    """Decide after which failures another server may get a call (13.27). Raises BadCall."""
+    fallback = call.fallback
+    catalogue = call.terms.catalogue
+    request = exchange.request
+    assert fallback is not None
+    if request.method == b"POST":
+        fallback.repeatable = is_repeatable(call.format, request.target, call.body)
+    if catalogue is not None and model in catalogue.fallback_on:
+        fallback.statuses = DECLINED.union(catalogue.fallback_on[model])
+
+
+def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
+    """Return whether a forwarded call has failed so that its sender tries another server."""
+    fallback = call.fallback
+    if fallback is None or exchange.mark is None or call.terms.catalogue is None:
+        return False
+    if exchange.reason is None:
+        return fallback.declined
+    return fallback.repeatable and exchange.status >= 500 and fallback.follows(exchange.reason)
+
+
 def _name(line: bytes) -> bytes:
     return line.partition(b":")[0].lower()
 
@@ -541,7 +601,7 @@ def _bad(exchange: Exchange, error: BadCall) -> Reason:
 
 def _amount(call: MeteredCall) -> str:
     """Return what a call reserves, in tokens if a token costs one unit."""
-    llm = call.terms.llm
+    llm = call.llm
     in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
     return counted(call.units, "token" if in_tokens else "unit")
 

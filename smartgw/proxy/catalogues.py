@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from smartgw.callers.consumer import Consumer, may_ask
-from smartgw.callers.terms import LLM_GAP, LlmTerms
+from smartgw.callers.terms import LLM_GAP, LlmTerms, override_llm
 from smartgw.errors import MAX_NAMED, Reason, quoted_names
-from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose, draw_all, listed
+from smartgw.models.catalogue import Candidate, Catalogue, Deployment, Standing, candidates, listed
+from smartgw.models.cooldowns import CooldownKey, Cooldowns
 from smartgw.models.salts import salts_of
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
-from smartgw.routing.snapshot import Snapshot
+from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw.transport.upstream.pool import Pools
@@ -39,6 +40,7 @@ class Routes(Protocol):
     snapshot: Snapshot
     view: ClusterView
     pools: Pools
+    cooldowns: Cooldowns
 
 
 class Catalogues:
@@ -94,20 +96,20 @@ class Catalogues:
         if routed.deployed is not None:  # a peer has chosen
             routed.deployed.model = model
             return None
-        if model not in catalogue.models:
+        deployments = catalogue.models.get(model)
+        if deployments is None:
             exchange.detail = _available(catalogue, exchange.consumer)
-        found = choose(catalogue, model, self._standing, random.random())
-        if isinstance(found, Reason):
-            drawn = draw_all(self._elsewhere(catalogue.models.get(model, ())), random.random)
-            if not drawn:
-                return found
-        else:
-            drawn = [found]
+            return Reason.MODEL_NOT_FOUND
+        view = self._router.view
+        standings = self._standings(deployments)
+        peers = bool(view.peers) and view.failover
+        order = candidates(deployments, standings, random.random, peers=peers)
+        if not order:
+            return Reason.SATURATED if Standing.FULL in standings.values() else Reason.NO_UPSTREAM
         assert exchange.vhost is not None
-        app_id = exchange.vhost.app_id
-        salts = salts_of(self.identity or self._process_identity, app_id)
-        first, *others = [self._deployed(app_id, model, one, salts) for one in drawn]
-        routed.deployed, first.others = first, others
+        first, *others = self._postpone_cooling(exchange.vhost.app_id, model, order)
+        first.others = others
+        routed.deployed = first
         return None
 
     def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
@@ -117,20 +119,63 @@ class Catalogues:
             return Reason.NO_UPSTREAM
         assert exchange.vhost is not None
         app_id = exchange.vhost.app_id
-        salts = () if self.identity is None else salts_of(self.identity, app_id)
+        salts = salts_of(self.identity or self._process_identity, app_id)
         routed = exchange.routed = exchange.routed or Routed(None, ())
         routed.deployed = self._deployed(app_id, model, deployment, salts)
         return None
 
-    def terms_for(self, exchange: Exchange, terms: LlmTerms) -> LlmTerms:
-        """Return the terms of a call. The deployment's app may name the model that hosts know."""
+    def _postpone_cooling(
+        self, catalogue_id: str, model: str, order: Sequence[Candidate]
+    ) -> list[DeployedCall]:
+        """Return the attempts for these candidates, with servers that are cooling down last."""
+        router = self._router
+        salts = salts_of(self.identity or self._process_identity, catalogue_id)
+        now = router.pools.loop.time()
+        ready: list[DeployedCall] = []
+        last_resort: list[DeployedCall] = []
+
+        def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
+            deployed = self._deployed(catalogue_id, model, candidate.deployment, salts)
+            deployed.local = not candidate.remote
+            deployed.remote = candidate.remote
+            deployed.skipped = skipped
+            return deployed
+
+        for candidate in order:
+            deployment = candidate.deployment
+            key = CooldownKey(catalogue_id, model, deployment.deployment_id, candidate.remote)
+            cooling = router.cooldowns.active(key, now)
+            others = self._servers(candidate) - cooling if cooling else frozenset()
+            if others or not cooling:
+                ready.append(attempt(candidate, skipped=cooling))
+            if cooling:
+                last_resort.append(attempt(candidate, skipped=others))
+        return ready + last_resort
+
+    def _servers(self, candidate: Candidate) -> frozenset[str]:
+        """Return the ids of a candidate's hosts or peer clusters."""
+        if candidate.remote:
+            return frozenset(self._router.view.peers)
+        vhost = self._router.snapshot.app(candidate.deployment.app_id)
+        return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
+
+    def terms_for(self, exchange: Exchange, catalogue: Catalogue, terms: LlmTerms) -> LlmTerms:
+        """Return the settings for a call's present deployment, with the model name for its server.
+
+        That name comes from the deployment, else from its app, else from the catalog.
+        """
         assert exchange.routed is not None
-        assert exchange.routed.deployed is not None
-        app = self._router.snapshot.app(exchange.routed.deployed.app_id)
+        deployed = exchange.routed.deployed
+        assert deployed is not None
+        app = self._router.snapshot.app(deployed.app_id)
         named = None if app is None or app.policy.terms is None else app.policy.terms.llm
         model = None if named is None else named.model
         # A call for the default names none, and a host's own default may be another tenant's.
-        return replace(terms, model=model or terms.model or exchange.routed.deployed.model)
+        terms = replace(terms, model=model or terms.model or deployed.model)
+        for one in catalogue.models.get(deployed.model, ()):
+            if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
+                return override_llm(terms, one.llm)
+        return terms
 
     def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
         """Take over the choice of the peer that has forwarded a call.
@@ -158,29 +203,23 @@ class Catalogues:
         deployed.cache_salt = salts[0] if salts else ""
         return deployed
 
-    def _standing(self, app_id: str) -> Standing:
-        vhost, link = self._router.snapshot.app(app_id), self._router.pools.link
-        if vhost is None or vhost.policy.state is not AppState.ACTIVE:
-            return Standing.AWAY
+    def _standings(self, deployments: Sequence[Deployment]) -> dict[str, Standing]:
+        """Return the state of the local hosts of each active app that may get calls."""
+        standings = {}
+        for one in deployments:
+            vhost = self._router.snapshot.app(one.app_id) if one.weight else None
+            if vhost is not None and vhost.policy.state is AppState.ACTIVE:
+                standings[one.app_id] = self._standing(vhost)
+        return standings
+
+    def _standing(self, vhost: VirtualHost) -> Standing:
         full = False
         for host in vhost.hosts:
-            pool = link(host)
+            pool = self._router.pools.link(host)
             if not pool.is_out():
                 return Standing.SERVING
             full = full or not pool.fault
         return Standing.FULL if full else Standing.AWAY
-
-    def _elsewhere(self, deployments: Sequence[Deployment]) -> list[Deployment]:
-        """Return the deployments that hosts of other clusters may serve."""
-        view, apps = self._router.view, self._router.snapshot
-        if not view.peers or not view.failover:
-            return []
-        known = [(one, apps.app(one.app_id)) for one in deployments if one.weight]
-        return [
-            one
-            for one, vhost in known
-            if vhost is not None and vhost.policy.state is AppState.ACTIVE
-        ]
 
 
 def _allowed(catalogue: Catalogue, consumer: Consumer | None) -> Iterator[str]:

@@ -28,7 +28,7 @@ from smartgw_hosts.protocol.challenge import Proof
 
 if TYPE_CHECKING:
     from smartgw.proxy.proxy import Proxy
-    from smartgw.rules.routed import Routed
+    from smartgw.rules.routed import DeployedCall, Routed
 
 MAX_ROUTES: Final = 20
 
@@ -254,8 +254,10 @@ class Explanation:
             self._refuse("model", reason)
             return False
         assert exchange.routed is not None
-        assert exchange.routed.deployed is not None
-        self._say("model", f"{model}, for example: {exchange.routed.deployed.deployment_id}")
+        deployed = exchange.routed.deployed
+        assert deployed is not None
+        order = dict.fromkeys(one.deployment_id for one in (deployed, *deployed.others))
+        self._say("model", f"{model}, for example: {', then '.join(order)}")
         return True
 
     def _list_routes(self, vhost: VirtualHost) -> None:
@@ -348,7 +350,9 @@ class Explanation:
         alone = not view.peers or vhost.outside
         owned = upstreams.is_owned(exchange)
         owner = owner_elsewhere(view, vhost.app_id) if owned and not alone else None
-        if alone:
+        if exchange.routed is not None and exchange.routed.deployed is not None:
+            attempts += self._model_attempts(exchange.routed.deployed)
+        elif alone:
             if vhost.hosts:
                 attempts.append(local)
         else:
@@ -381,6 +385,24 @@ class Explanation:
         if vhost.policy.sticky is not None:
             self._keep(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
 
+    def _model_attempts(self, first: "DeployedCall") -> list[dict[str, Any]]:
+        """List the hosts and clusters of each deployment in the order of fallback."""
+        router = self._proxy.router
+        attempts: list[dict[str, Any]] = []
+        for deployed in (first, *first.others):
+            vhost = router.snapshot.app(deployed.app_id)
+            found = []
+            if deployed.local and vhost is not None:
+                local = self._local(vhost, deployed.skipped)
+                found += [local] if local["hosts"] else []
+            if deployed.remote:
+                peers = router.failover.apart().order(router.view, deployed.app_id)
+                found += [
+                    self._at(Place.PEER, one, {}) for one in peers if one not in deployed.skipped
+                ]
+            attempts += [{**attempt, "deployment": deployed.deployment_id} for attempt in found]
+        return attempts
+
     def _keep(self, exchange: Exchange, vhost: VirtualHost, elsewhere: str | None) -> None:
         """Report the caller's sticky host.
 
@@ -397,8 +419,9 @@ class Explanation:
         self._found["sticky"] = {"host_id": host_id, "why": why}
         self._say("keep", f"{host_id or 'any host'}: {why}")
 
-    def _local(self, vhost: VirtualHost) -> dict[str, Any]:
-        links = ((host, self._proxy.router.pools.link(host)) for host in vhost.hosts[:MAX_HOSTS])
+    def _local(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
+        tried = [host for host in vhost.hosts if host.host_id not in skipped]
+        links = ((host, self._proxy.router.pools.link(host)) for host in tried[:MAX_HOSTS])
         hosts = [
             {
                 "host_id": host.host_id,
@@ -414,7 +437,7 @@ class Explanation:
             for host, link in links
         ]
         attempt = self._at(Place.LOCAL, self._proxy.cluster, {"hosts": hosts})
-        return {**attempt, "hosts_total": len(vhost.hosts)}
+        return {**attempt, "hosts_total": len(tried)}
 
     def _address_refusal(self, host: HostEntry) -> str:
         """Return why the IP address in an upstream URL is not allowed, or an empty string.

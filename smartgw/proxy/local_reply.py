@@ -154,9 +154,12 @@ def tell_sender(
     """
     epoch = view.epoch
     other = None if epoch == mark.epoch else epoch or "none"
-    if other is None and exchange.reason is None:
+    call = exchange.call
+    declined = call is not None and call.fallback is not None and call.fallback.declined
+    if other is None and exchange.reason is None and not declined:
         return
-    line = forward_status.line(exchange.reason, exchange.status, _SENT_WORDS[exchange.sent], other)
+    sent = _SENT_WORDS[exchange.sent]
+    line = forward_status.line(exchange.reason, exchange.status, sent, other, declined=declined)
     if line is not None:
         lines.append(line)
 

@@ -308,7 +308,11 @@ class Proxy(ExchangeHandler):
         self.router.resend(exchange)
 
     def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        if not self.router.is_answer(exchange, head):
+        call = exchange.call
+        if call is not None and call.fallback is not None:
+            if not self.router.is_model_answer(exchange, call.fallback, head, payload, done):
+                return
+        elif not self.router.is_answer(exchange, head):
             return
         if exchange.vhost is self.router.own_vhost:
             full = self.limits.api_answered(exchange, head.noted.get(headers.CALLER))
@@ -391,7 +395,7 @@ class Proxy(ExchangeHandler):
             return
         # What else is ours, the gateway says that the client speaks with.
         view = exchange.view or self.router.view
-        if view.epoch != exchange.mark.epoch:
+        if view.epoch != exchange.mark.epoch or exchange.call is not None:
             tell_sender(exchange, exchange.mark, view, lines)
 
     def _narrow_cookies(self, exchange: Exchange, head: ResponseHead) -> None:
@@ -429,8 +433,14 @@ class Proxy(ExchangeHandler):
         if routed is not None and routed.held is not None:
             routed.held.parts.append(payload)
             return
-        if call is not None and not (payload := call.passing(payload)):
-            return
+        if call is not None:
+            fallback = call.fallback
+            if fallback is not None and fallback.reading is not None:
+                fallback.reading.feed(payload)
+                return
+            payload = call.passing(payload)
+            if not payload:
+                return
         if routed is not None and routed.encoder is not None:
             payload = routed.encoder.feed(payload)
         exchange.sent_bytes += len(payload)
@@ -450,8 +460,13 @@ class Proxy(ExchangeHandler):
         if routed is not None and routed.held is not None:
             routed.held.end = trailers, nominated
             return
-        if exchange.call is not None and (rest := exchange.call.ended()):
-            self.reply_body(exchange, rest)
+        call = exchange.call
+        if call is not None:
+            if call.fallback is not None and call.fallback.reading is not None:
+                self.router.fall_back(exchange, call.fallback)
+                return
+            if rest := call.ended():
+                self.reply_body(exchange, rest)
         if routed is not None and routed.encoder is not None:
             payload = routed.encoder.end()
             exchange.sent_bytes += len(payload)

@@ -6,18 +6,21 @@ error. `routing/failover.py` chooses clusters, `load_balancer.py` chooses hosts.
 
 import logging
 import random
+import time
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.calls.fallback import DECLINED, Fallback, SavedResponse
 from smartgw.calls.response_ids import NO_CLUSTER, Home, tag_of
 from smartgw.capacity import limit_named_in
 from smartgw.errors import Reason
+from smartgw.models.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.call_meter import for_host
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.load_balancer import FAILURES, pick
 from smartgw.proxy.stored_responses import home_of
-from smartgw.routing.attempt_reasons import NO_HOST, NOBODY, OF_A_PEER, OURS, OUTCOMES
+from smartgw.routing.attempt_reasons import NO_HOST, NOBODY, OF_A_PEER, OURS, OUTCOMES, UNREACHABLE
 from smartgw.routing.clusters import ClusterView, Mode
 from smartgw.routing.failover import (
     Attempt,
@@ -38,7 +41,8 @@ from smartgw.routing.tunnel_retries import (
     TunnelRetry,
     after_failure,
 )
-from smartgw.rules.routed import Routed
+from smartgw.rules.routed import DeployedCall, Routed
+from smartgw.telemetry.counters import FallbackCause
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -63,11 +67,15 @@ _LOOKS, _LOOK_SECONDS = 40, 0.05
 _EARLY = 0.001
 # A peer reckons by a clock and turns of its own, so it may say so much sooner that it has passed.
 _PEER_EARLY = 0.05
+_ERROR_BODY_SECONDS: Final = 1.0
+"""How long a fallback waits for the body of a model server's error response."""
 
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
 """Reasons by which a sidecar reports a failure of its app."""
 _HOSTLESS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
 """Reasons of a peer's gateway that need not apply to the other gateways of its cluster."""
+_UNSERVED: Final = frozenset((*OUTCOMES, *OF_A_PEER.values()))
+"""Reasons that depend on the hosts or clusters that were tried, and not on the request."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _KINDS: Final = {
     Place.LOCAL: None,
@@ -94,6 +102,7 @@ class Router:
         peers: the connections to gateways of other clusters, None without these.
         own_vhost: the virtual host of the gateway's own API, None without one.
         base_domains: the base domains in the order of the settings.
+        cooldowns: the model servers that calls avoid for now.
         ask_for_clusters: called when a host knows a newer list of clusters (4.8).
     """
 
@@ -111,6 +120,7 @@ class Router:
         self.base_domains: tuple[bytes, ...] = ()
         self.ask_for_clusters: Callable[[], None] = lambda: None
         self.failover = Failover()
+        self.cooldowns = Cooldowns()
         self.callers = sticky.Callers()
 
     # ---- which cluster, which host ----
@@ -128,6 +138,8 @@ class Router:
         policy, routed, mark = vhost.policy, exchange.routed, exchange.mark
         if policy.gap is not None:
             exchange.gap = policy.gap
+        if routed is not None and routed.deployed is not None:
+            self.failover.budget(vhost.app_id).count(exchange.started)
         if mark is not None:
             self._obey(exchange, mark, view)
             if vhost.app_id != mark.app_id:
@@ -214,7 +226,7 @@ class Router:
         if isinstance(found, VirtualHost):
             self._ask(exchange, found)
         else:
-            self._handler.give_up(exchange, found)
+            self._exhausted(exchange, found)
 
     def _passes_on(self, exchange: Exchange) -> bool:
         """Return whether the next upstream gets the request, if the present one has nobody.
@@ -236,11 +248,14 @@ class Router:
 
     def _pass_on(self, exchange: Exchange) -> None:
         """Give a request to the next upstream of its route, because no host here has got it."""
+        self._counters.passed_on += 1
+        self._next_upstream(exchange)
+
+    def _next_upstream(self, exchange: Exchange) -> None:
         self._end(exchange, None, spoke=exchange.forward is not None)
         self._take_back(exchange)
         exchange.course = exchange.forward = exchange.tried = exchange.failure = None
         assert exchange.routed is not None
-        self._counters.passed_on += 1
         self._ask_next(exchange, exchange.routed)
 
     def _obey(self, exchange: Exchange, mark: ForwardToken, view: ClusterView) -> None:
@@ -286,7 +301,7 @@ class Router:
                 reason = exchange.failure or Reason.NO_UPSTREAM
             attempt = self._next_cluster(exchange, reason, spoke=False)
             if attempt is None:
-                self._handler.give_up(exchange, self.told(exchange, reason))
+                self._exhausted(exchange, self.told(exchange, reason))
                 return
 
     def _peer_pool(self, exchange: Exchange, cluster: str) -> ConnectionPool | None:
@@ -303,6 +318,11 @@ class Router:
 
     def _next_host(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the connection pool of the next local host, or None if none is left."""
+        call = exchange.call
+        if call is not None and call.fallback is not None:
+            hosts = self._model_servers(exchange)
+            if hosts is not None:
+                return self._choose(exchange, hosts)
         tried, asked = exchange.tried, exchange.asked
         if tried is not None:
             if len(tried) >= _MAX_ATTEMPTS or self._leaves(exchange):
@@ -416,6 +436,8 @@ class Router:
         assert pool is not None
         exchange.link = None
         self._pass_over(exchange, pool, reason)
+        if reason in UNREACHABLE:
+            self._unreachable(exchange, pool)
         if moving and not exchange.looks:
             exchange.looks = _LOOKS
         pool.done(exchange)
@@ -423,11 +445,17 @@ class Router:
 
     def failed(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         """Try another cluster after an attempt that got no response, or answer with an error."""
+        fallback = _fallback_of(exchange)
+        if fallback is not None and fallback.reading is not None:
+            self._abandon_error_body(exchange, fallback, fallback.reading)
+            return
         if reason is Reason.UPSTREAM_RESET and self._sent_again(exchange, TunnelEvent.LOST):
+            return
+        if self._dropped(exchange, reason, spoke=False):
             return
         attempt = self._next_cluster(exchange, reason, spoke=False)
         if attempt is None:
-            self._handler.give_up(exchange, self.told(exchange, reason), detail)
+            self._exhausted(exchange, self.told(exchange, reason), detail)
         else:
             self._take_back(exchange)
             self._go(exchange, attempt)
@@ -499,10 +527,14 @@ class Router:
         if failed not in _APP_FAILED:
             return False
         if told.sent != b"none":
-            self.failed(exchange, failed)
+            # The tunnel itself works, so another model server is a better choice than this one.
+            if not (pool.tunnelled and self._dropped(exchange, failed, spoke=False)):
+                self.failed(exchange, failed)
             return True
-        # Nobody takes connections behind it, and its announcement of that is on its way.
-        pool.failures[exchange.app_id] = FAILURES
+        self._unreachable(exchange, pool)
+        if _deployed(exchange) is None:
+            # Nobody takes connections behind it, and its announcement of that is on its way.
+            pool.failures[exchange.app_id] = FAILURES
         self._send_again(exchange, pool, failed)
         return True
 
@@ -588,7 +620,7 @@ class Router:
             return True
         told = parse(head.noted.get(headers.ANSWER), head.status)
         call = exchange.call
-        if call is not None and call.format is None:
+        if call is not None and call.format is None and not told.declined:
             # The peer has charged a request that reached its host, so a retry is free.
             call.paid = call.paid or told.failed is None or told.sent != b"none"
         if told.failed in (Reason.OVERLOADED, Reason.SATURATED) and exchange.failure is None:
@@ -609,22 +641,26 @@ class Router:
         elif self._passes_on(exchange) and self._has_nobody(exchange, told.failed):
             self._pass_on(exchange)
             return False
+        elif told.sent != b"none" and self._dropped(exchange, told.failed, spoke=True):
+            return False
         else:
+            if told.failed in NOBODY and told.failed is not Reason.SATURATED:
+                self._cool_down(exchange, exchange.link)
             attempt = self._next_cluster(exchange, told.failed, spoke=True)
             reason = told.failed
         if attempt is not None:
             self._take_back(exchange)
             self._go(exchange, attempt)
             return False
-        if reason in NO_HOST and _again(exchange) and upstreams.next_deployment(exchange.routed):
-            self._pass_on(exchange)
-            return False
+        if told.sent == b"none" and _fallback_of(exchange) is not None:
+            self._take_back(exchange)  # the next deployment needs the body
         # It is theirs to know how much had left for a host.
         exchange.sent = _SENT.get(told.sent, exchange.sent)
         off = OUTCOMES.get(reason) is Outcome.SUSPENDED
         left = exchange.until - self._loop.time()
         late = reason is Reason.UPSTREAM_TIMEOUT and left <= _PEER_EARLY
-        self._handler.give_up(exchange, reason if off or late else self.told(exchange, reason))
+        as_reported = off or late or (_may_have_run(exchange) and reason in _APP_FAILED)
+        self._exhausted(exchange, reason if as_reported else self.told(exchange, reason))
         return False
 
     def _try_sibling(self, exchange: Exchange) -> bool:
@@ -682,6 +718,8 @@ class Router:
         else:
             owned = course is None or course.intended == self._cluster
         assert asked is not None
+        if exchange.link is None:
+            return  # a saved error response, whose host the call has left
         request, host = exchange.request, cast("HostPool", exchange.link)
         sticky.tag_session(asked, request, (host.host_id, host.key), lines)
         if not owned:
@@ -693,17 +731,206 @@ class Router:
         routed = routed or (mark is not None and mark.hosts is not None)
         lines += self.callers.fields(asked, request, answered, status, lines, scheme, routed=routed)
 
+    # ---- fallback between model servers (13.27, 13.28) ----
+
+    def is_model_answer(
+        self, exchange: Exchange, fallback: Fallback, head: ResponseHead, payload: bytes, done: bool
+    ) -> bool:
+        """Like `is_answer`, but try another model server if this one has declined the call."""
+        if not fallback.replayed and not self.is_answer(exchange, head):
+            return False
+        if head.status not in fallback.statuses:
+            return True
+        told = parse(head.noted.get(headers.ANSWER), head.status)
+        if exchange.forward is not None and not told.declined:
+            return True  # a 429 may be the peer's own limit, which must not be evaded
+        pool = exchange.link
+        deployed = _deployed(exchange)
+        self._cool_down(exchange, pool, headers.first_value(head.lines, b"retry-after"))
+        if pool is None or not self._take_retry(exchange, fallback):
+            forwarded = exchange.mark is not None and deployed is not None
+            fallback.declined = forwarded and fallback.repeatable
+            return True
+        cause = FallbackCause.DECLINED if head.status in DECLINED else FallbackCause.ERROR
+        self._count_fallback(fallback, cause)
+        saved = SavedResponse(head, deployed, host_id=pool.host_id, cluster_id=pool.cluster_id)
+        saved.feed(payload)
+        fallback.saved = saved
+        if done:
+            self.fall_back(exchange, fallback)
+        else:
+            fallback.reading = saved
+            abandon = self._abandon_error_body
+            run = self._handler.run
+            self._loop.call_later(_ERROR_BODY_SECONDS, run, exchange, abandon, fallback, saved)
+        return False
+
+    def _abandon_error_body(
+        self, exchange: Exchange, fallback: Fallback, saved: SavedResponse
+    ) -> None:
+        """Fall back without the body of an error response, if that is still incomplete."""
+        if fallback.reading is saved and not exchange.stopped:
+            saved.discard_body()
+            self.fall_back(exchange, fallback)
+
+    def _dropped(self, exchange: Exchange, reason: Reason, *, spoke: bool) -> bool:
+        """Try another model server after one dropped a call. Return whether the call has moved.
+
+        `spoke`: the gateway of a peer reported the failure.
+        """
+        fallback = _fallback_of(exchange)
+        if fallback is None or exchange.sent is _NONE or not fallback.follows(reason):
+            return False
+        self._cool_down(exchange, exchange.link)
+        if not self._take_retry(exchange, fallback):
+            return False
+        self._count_fallback(fallback, FallbackCause.RESET)
+        self._end(exchange, Outcome.BROKEN, spoke=spoke)
+        is_ours = spoke or exchange.forward is None
+        fallback.reset = reason if is_ours else OF_A_PEER[reason]
+        fallback.reset_locally = exchange.forward is None
+        self.fall_back(exchange, fallback)
+        return True
+
+    def _unreachable(self, exchange: Exchange, pool: ConnectionPool) -> None:
+        """Record that a local model server accepts no connections."""
+        fallback = _fallback_of(exchange)
+        if fallback is not None:
+            self._cool_down(exchange, pool)
+            if self._has_next_server(exchange, pool):
+                self._count_fallback(fallback, FallbackCause.UNREACHABLE)
+
+    def _count_fallback(self, fallback: Fallback, cause: FallbackCause) -> None:
+        fallback.count += 1
+        self._counters.model_fallbacks[cause] += 1
+
+    def _cool_down(
+        self, exchange: Exchange, pool: ConnectionPool | None, retry_after: bytes | None = None
+    ) -> None:
+        """Make later calls avoid the model server behind a host or a peer."""
+        if pool is None or _fallback_of(exchange) is None or exchange.request.method != b"POST":
+            return
+        key = _cooldown_key(exchange, remote=bool(pool.cluster_id))
+        seconds = cooldown_seconds(retry_after, time.time())
+        if self.cooldowns.start(key, pool.cluster_id or pool.host_id, seconds, self._loop.time()):
+            self._counters.model_cooldowns += 1
+
+    def _take_retry(self, exchange: Exchange, fallback: Fallback) -> bool:
+        """Return whether a call that a server has received may go to another, and use the budget.
+
+        The budget is that of the app that the client called, which tenants do not share.
+        """
+        now = self._loop.time()
+        if not fallback.repeatable or not _again(exchange) or now + _EARLY >= exchange.until:
+            return False
+        assert exchange.vhost is not None
+        budget = self.failover.budget(exchange.vhost.app_id)
+        if not self._has_next_server(exchange, exchange.link) or not budget.take(now):
+            return False
+        self._counters.retries += 1
+        return True
+
+    def _has_next_server(self, exchange: Exchange, pool: ConnectionPool | None) -> bool:
+        """Return whether a call has anywhere to go after the host or peer of this pool."""
+        deployed = _deployed(exchange)
+        if deployed is not None and deployed.others:
+            return True
+        if exchange.forward is not None:
+            course = exchange.course
+            if deployed is None or course is None:
+                return False
+            return course.others(self._loop.time(), again=True, sent=False)
+        tried = set(exchange.tried or ())
+        if pool is not None:
+            tried.add(pool)
+        return len(tried) < _MAX_ATTEMPTS and bool(self._untried(exchange, tried))
+
+    def fall_back(self, exchange: Exchange, fallback: Fallback) -> None:
+        """Leave the present model server, which is not charged for, and try the next one."""
+        pool = exchange.link
+        course = exchange.course
+        assert pool is not None
+        assert exchange.call is not None
+        fallback.reading = None
+        exchange.call.attempts = 0
+        self._take_back(exchange)
+        if exchange.forward is None:
+            self._pass_over(exchange, pool, Reason.NO_UPSTREAM)
+            self._go(exchange, None)
+            return
+        attempt = None if course is None else course.next(self._loop.time())
+        if attempt is None:
+            self._exhausted(exchange, self.told(exchange, Reason.NO_UPSTREAM))
+        else:
+            self._go(exchange, attempt)
+
+    def _model_servers(self, exchange: Exchange) -> list[HostEntry] | None:
+        """Return the local hosts that may get a call now, or None if no host has to be avoided."""
+        deployed = _deployed(exchange)
+        if deployed is not None and not deployed.local:
+            return []
+        cooling = self.cooldowns.active(_cooldown_key(exchange, remote=False), self._loop.time())
+        if not cooling and (deployed is None or not deployed.skipped):
+            return None
+        tried = exchange.tried or set()
+        hosts = self._untried(exchange, tried) if len(tried) < _MAX_ATTEMPTS else []
+        if not hosts and not tried and (deployed is None or not deployed.skipped):
+            return None  # all hosts are full or gone, and their pools report which
+        return [host for host in hosts if host.host_id not in cooling] or hosts
+
+    def _exhausted(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
+        """End a request for which no host or cluster of its upstream is left.
+
+        A call of a model continues with its next deployment. After the last one, the client gets
+        the last response of a model server, if there was any.
+        """
+        call = exchange.call
+        fallback = _fallback_of(exchange)
+        unsent = exchange.sent is _NONE and _again(exchange)
+        in_time = self._loop.time() + _EARLY < exchange.until
+        if call is None or fallback is None or not (unsent and in_time and reason in _UNSERVED):
+            self._handler.give_up(exchange, reason, detail)
+            return
+        if fallback.failure is None and reason is not Reason.NO_UPSTREAM:
+            fallback.failure = reason
+        if upstreams.next_deployment(exchange.routed):
+            fallback.moved = True
+            self._next_upstream(exchange)
+        elif fallback.saved is not None:
+            self._replay(exchange, fallback, fallback.saved)
+        elif fallback.reset is not None:
+            # The call may have run, so it is reported and charged as if it had not moved.
+            exchange.sent = _FULL
+            call.attempts = int(fallback.reset_locally)
+            exchange.forward = None
+            self._handler.give_up(exchange, fallback.reset)
+        else:
+            self._handler.give_up(exchange, fallback.failure or reason, detail)
+
+    def _replay(self, exchange: Exchange, fallback: Fallback, saved: SavedResponse) -> None:
+        """Send the client a saved error response, as if no other server had been tried."""
+        assert exchange.call is not None
+        self._end(exchange, None, spoke=exchange.forward is not None)
+        self._take_back(exchange)
+        fallback.replayed = True
+        exchange.forward = TokenKind.FAILOVER if saved.cluster_id else None
+        exchange.call.attempts = 1
+        if exchange.routed is not None:
+            exchange.routed.deployed = saved.deployed
+        head, body = saved.render()
+        self._handler.reply(exchange, head, body, True)
+
     # ---- the end of an attempt ----
 
     def told(self, exchange: Exchange, reason: Reason) -> Reason:
         """Return the reason for an error response when no host or cluster is left.
 
         This is the first failure, unless the deadline has passed (contract 5) or a response has
-        begun.
+        begun. A call that a model server may have run reports how that attempt failed.
         """
         if self._loop.time() + _EARLY >= exchange.until:
             reason = Reason.UPSTREAM_TIMEOUT
-        elif exchange.failure is not None and not exchange.status:
+        elif exchange.failure is not None and not exchange.status and not _may_have_run(exchange):
             return exchange.failure
         return reason if exchange.forward is None else OF_A_PEER.get(reason, reason)
 
@@ -776,7 +1003,12 @@ class Router:
 
     def _plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
         read, owned = exchange.request.method in SAFE_METHODS, upstreams.is_owned(exchange)
-        return RetryPlan(self.failover, view, exchange.app_id, read=read, owned=owned)
+        deployed = _deployed(exchange)
+        if deployed is None:
+            return RetryPlan(self.failover, view, exchange.app_id, read=read, owned=owned)
+        return RetryPlan(
+            self.failover, view, exchange.app_id, read=read, owned=owned, skipped=deployed.skipped
+        )
 
     def _behind_local(self, exchange: Exchange) -> bool:
         """Start to try other clusters after the local hosts.
@@ -788,7 +1020,8 @@ class Router:
             return False
         if asked is None or asked is self.own_vhost or asked.outside:
             return False
-        if home_of(exchange) is not None:
+        deployed = _deployed(exchange)
+        if home_of(exchange) is not None or (deployed is not None and not deployed.remote):
             return False
         course = self._plan(exchange, view)
         made = exchange.link is not None or exchange.tried is not None
@@ -847,6 +1080,9 @@ class Router:
             pinned = self.callers.by_token(asked, home.host)
             hosts = () if pinned is None else (pinned,)
         pools = [(host, self.pools.link(host)) for host in hosts]
+        deployed = _deployed(exchange)
+        if deployed is not None and deployed.skipped:
+            pools = [(host, pool) for host, pool in pools if host.host_id not in deployed.skipped]
         return [host for host, pool in pools if pool not in tried and not pool.is_out()]
 
     def table_of(self, exchange: Exchange) -> Snapshot:
@@ -880,6 +1116,28 @@ def _owner_has_none(exchange: Exchange, course: RetryPlan, *, spoke: bool) -> st
     if not told or view.owner(exchange.app_id) != attempt.cluster:
         return ""
     return f"cluster {attempt.cluster} owns this app and has no healthy host for it"
+
+
+def _fallback_of(exchange: Exchange) -> Fallback | None:
+    return None if exchange.call is None else exchange.call.fallback
+
+
+def _may_have_run(exchange: Exchange) -> bool:
+    """Return whether the present attempt has sent a call of a model."""
+    is_call = _fallback_of(exchange) is not None and exchange.request.method == b"POST"
+    return is_call and exchange.sent is not _NONE
+
+
+def _deployed(exchange: Exchange) -> DeployedCall | None:
+    return None if exchange.routed is None else exchange.routed.deployed
+
+
+def _cooldown_key(exchange: Exchange, *, remote: bool) -> CooldownKey:
+    assert exchange.vhost is not None
+    deployed = _deployed(exchange)
+    if deployed is None:
+        return CooldownKey(exchange.vhost.app_id, "", exchange.app_id, remote)
+    return CooldownKey(exchange.vhost.app_id, deployed.model, deployed.deployment_id, remote)
 
 
 def _not_taken(exchange: Exchange) -> None:

@@ -6,7 +6,6 @@ import secrets
 from collections.abc import Sequence
 from typing import Final, cast
 
-from smartgw.calls.operations import CHANGELESS
 from smartgw.errors import Reason
 from smartgw.plugins.header_values import escape_path
 from smartgw.plugins.headers import FieldChanges, change_request
@@ -156,14 +155,10 @@ def changes_nothing(exchange: Exchange) -> bool:
 
     Most calls of models change nothing (13.20).
     """
-    request, vhost, routed = exchange.request, exchange.vhost, exchange.routed
-    if request.method in SAFE_METHODS:
+    if exchange.request.method in SAFE_METHODS:
         return True
-    terms = None if vhost is None else vhost.policy.terms
-    is_call = routed is not None and routed.deployed is not None
-    is_call = is_call or (terms is not None and terms.llm is not None)
-    path = request.target.partition(b"?")[0]
-    return is_call and request.method == b"POST" and path in CHANGELESS
+    call = exchange.call
+    return call is not None and call.fallback is not None and call.fallback.repeatable
 
 
 def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:

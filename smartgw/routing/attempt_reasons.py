@@ -47,3 +47,7 @@ NOBODY: Final = frozenset(
 """Reasons of a peer's gateway that mean that no host there takes the request."""
 NO_HOST: Final = NOBODY | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
 """Reasons of a peer's gateway that mean that no host there got the request. So a retry is cheap."""
+UNREACHABLE: Final = frozenset(
+    (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNPROVEN, Reason.CONNECT_TIMEOUT)
+)
+"""Reasons for which no connection to a host or to its model server could be opened."""

@@ -8,6 +8,7 @@ attempts.
 import copy
 import hashlib
 from collections import deque
+from collections.abc import Container
 from enum import Enum, IntEnum, auto
 
 from smartgw.routing.clusters import ClusterView
@@ -376,6 +377,7 @@ class RetryPlan:
         "_followed",
         "_local",
         "_queue",
+        "_skipped",
         "_table",
         "_view",
         "attempt",
@@ -392,8 +394,16 @@ class RetryPlan:
         *,
         read: bool,
         owned: bool = True,
+        skipped: Container[str] = (),
     ) -> None:
-        """`read`: the method is GET, HEAD or OPTIONS. `owned`: one cluster owns the app."""
+        """Start a plan without any attempt.
+
+        Args:
+            read: the method is GET, HEAD or OPTIONS.
+            owned: one cluster owns the app.
+            skipped: peers that are not tried.
+        """
+        self._skipped = skipped
         self._failover = failover
         self._view = view
         self._app = app_id
@@ -444,7 +454,9 @@ class RetryPlan:
                 if self._local:
                     queue.append((Place.LOCAL, self._view.own_id))
                 order = self._failover.order(self._view, self._app)
-                queue.extend((Place.PEER, name) for name in order if name != self.intended)
+                for name in order:
+                    if name != self.intended and name not in self._skipped:
+                        queue.append((Place.PEER, name))
         return queue
 
     def then(self, outcome: Outcome) -> NextAction:

@@ -88,18 +88,14 @@ class DeployedCall:
         lines: the field lines for the host: the deployment and the salts.
         link_line: the same for the gateway of a peer.
         cache_salt: the salt for the body of the call.
-        others: the deployments to ask in turn if no cluster has a host for this one.
+        others: the deployments to try in turn if this one is unreachable or declines the call.
+        local, remote: whether the hosts of this cluster, and peer clusters, are tried.
+        skipped: the ids of the hosts or peer clusters that another entry of the order covers.
     """
 
     __slots__ = (
-        "app_id",
-        "cache_salt",
-        "catalogue_id",
-        "deployment_id",
-        "lines",
-        "link_line",
-        "model",
-        "others",
+        *("app_id", "catalogue_id", "deployment_id", "lines", "link_line", "model", "others"),
+        *("cache_salt", "local", "remote", "skipped"),
     )
 
     def __init__(
@@ -119,6 +115,9 @@ class DeployedCall:
         self.link_line = link_line
         self.cache_salt = ""
         self.others: list[DeployedCall] = []
+        self.local = True
+        self.remote = True
+        self.skipped: frozenset[str] = frozenset()
 
 
 class Routed:

@@ -41,6 +41,8 @@ NAMES: Final = (
     "marks_refused",
     "meter_unavailable",
     "misplaced",
+    "model_cooldowns",
+    "model_fallbacks",
     "openings_refused",
     "own_errors",
     "passed_on",
@@ -91,6 +93,15 @@ class HandshakeFault(StrEnum):
     MALFORMED = "malformed"
     TIMEOUT = "timeout"
     UNKNOWN_NAME = "unknown_name"
+
+
+class FallbackCause(StrEnum):
+    """Why a call moved from one model server to another."""
+
+    DECLINED = "declined"
+    ERROR = "error"
+    RESET = "reset"
+    UNREACHABLE = "unreachable"
 
 
 class Counters:
@@ -155,6 +166,8 @@ class Counters:
         self.peers_set_aside = 0
         self.misplaced = 0
         self.passed_on = 0
+        self.model_fallbacks = dict.fromkeys(FallbackCause, 0)
+        self.model_cooldowns = 0
         self.limited = {"app": 0, "unknown": 0, "gateway": 0, "metered": 0}
         self.limit_alone = 0
         self.limit_callers = 0

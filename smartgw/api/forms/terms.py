@@ -61,12 +61,29 @@ class LlmForm(Model):
     )
 
 
+class DeploymentLlmForm(Model):
+    """The `llm` settings that differ for one deployment. Null: the catalog's setting applies."""
+
+    model: _Name | None = Field(default=None, description="The model name that its servers expect.")
+    output: int | None = Field(default=None, ge=1, le=10_000_000)
+    cap: Literal["max_tokens", "max_completion_tokens"] | None = None
+    bytes_per_token: _Number | None = None
+    weights: WeightsForm | None = None
+
+
 class DeploymentForm(Model):
     """One way to serve a model: the hosts of an app."""
 
     id: Id = Field(examples=["stable"])
     app: _Name = Field(examples=["llama"])
     weight: int = Field(default=1, ge=0, le=1_000_000, description="Its share of the calls.")
+    priority: int = Field(
+        default=0,
+        ge=0,
+        le=1_000,
+        description="Lower numbers are tried first. Weights apply within a priority.",
+    )
+    llm: DeploymentLlmForm = DeploymentLlmForm()
 
 
 class CatalogueForm(Model):
@@ -77,6 +94,12 @@ class CatalogueForm(Model):
     )
     default: _Name | None = Field(
         default=None, examples=["llama-3"], description="The model of calls that name none."
+    )
+    fallback_on: dict[_Name, list[Literal[500, 502]]] = Field(
+        default={},
+        max_length=1000,
+        examples=[{"llama-3": [500, 502]}],
+        description="By model, the statuses besides 429, 503 and 529 that cause a fallback.",
     )
 
 

@@ -6,13 +6,14 @@ matter which record is written, or in which order.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from smartgw.callers.keys import DEFAULT_TENANT
 from smartgw.callers.rights import UNBOUNDED, ServiceRights
 from smartgw.callers.terms import LlmTerms
 from smartgw.domains.life import OVER
 from smartgw.domains.names import wildcard_of
+from smartgw.models.catalogue import Catalogue
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.domain_records import DomainClaim
@@ -164,6 +165,12 @@ def _check_catalog(before: Desired, after: Desired, app_id: str, rights: Service
         if all(deployed != known for _, _, known in granted):
             raise UnknownApp(deployed)
         raise _shared(app_id, f'add model "{model}" as deployment "{deployment_id}" of that app')
+    for model, deployment_id, _ in sorted(shared):
+        if _overrides(new, model, deployment_id) != _overrides(old, model, deployment_id):
+            raise _shared(app_id, f'change the llm settings of deployment "{deployment_id}"')
+        if _fallback_on(new, model) - _fallback_on(old, model):
+            # Calls that fail with these statuses may have run, and would no longer be charged.
+            raise _shared(app_id, f'add to fallback_on of model "{model}"')
     had = _llm(old)
     has = _llm(new)
     if has.model != had.model:
@@ -240,6 +247,22 @@ def _deployments(app: App | None) -> set[Grant]:
         for model, deployments in app.terms.catalogue.models.items()
         for deployment in deployments
     }
+
+
+def _catalogue(catalog: App | None) -> Catalogue:
+    assert catalog is not None
+    assert catalog.terms is not None
+    assert catalog.terms.catalogue is not None
+    return catalog.terms.catalogue
+
+
+def _overrides(catalog: App | None, model: str, deployment_id: str) -> Mapping[str, object]:
+    deployments = _catalogue(catalog).models[model]
+    return next(one.llm for one in deployments if one.deployment_id == deployment_id)
+
+
+def _fallback_on(catalog: App | None, model: str) -> set[int]:
+    return set(_catalogue(catalog).fallback_on.get(model, ()))
 
 
 def _llm(catalog: App | None) -> LlmTerms:

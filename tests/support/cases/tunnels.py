@@ -10,6 +10,7 @@ import json
 import math
 import sys
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from smartgw.calls.body_reader import BadCall
 from smartgw.calls.held_body import HeldBody
 from smartgw.calls.requested_model import is_form, requested_model
 from smartgw.errors import Reason
-from smartgw.models.catalogue import Catalogue, Deployment, Standing, choose
+from smartgw.models.catalogue import Deployment, Standing, candidates
 from smartgw.models.salts import salts_of
 from smartgw.routing.tunnel_retries import (
     Begun,
@@ -177,13 +178,8 @@ def draws(folder: Path) -> Iterator[Outcome]:
         made = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
         serving = {name: Standing.AWAY for name, _ in parts}
         serving |= dict.fromkeys(can_serve.replace("-", "").split(), Standing.SERVING)
-        found = choose(
-            Catalogue({"m": made}),
-            "m",
-            serving.__getitem__,
-            float(number),
-        )
-        got = found.deployment_id if isinstance(found, Deployment) else "-"
+        order = candidates(made, serving, partial(float, number), peers=False)
+        got = order[0].deployment.deployment_id if order else "-"
         yield f"{deployments} of {can_serve} at {number}", wanted, got
 
 

@@ -10,10 +10,9 @@ from smartgw.calls.held_body import HeldBody
 from smartgw.calls.requested_model import requested_model
 from smartgw.errors import Reason
 from smartgw.models.catalogue import (
-    Catalogue,
     Deployment,
     Standing,
-    choose,
+    candidates,
     read_catalogue,
     write_catalogue,
 )
@@ -24,7 +23,7 @@ from smartgw.telemetry.outcomes import OF_REASON, totals
 MODELS: dict[str, Any] = {
     "llama-3": [
         {"id": "stable", "app": "llama", "weight": 90},
-        {"id": "canary", "app": "llama-next", "weight": 10},
+        {"id": "canary", "app": "llama-next", "weight": 10, "priority": 1, "llm": {"model": "x"}},
     ],
     "acme/größe": [],
 }
@@ -51,6 +50,8 @@ def test_a_record_has_the_catalogue() -> None:
         ({"models": {"a": [{"id": "x", "app": "llama", "weight": -1}]}}, "/models/a/0/weight: "),
         ({"models": {"a": [{"id": "x", "app": "1"}, {"id": "x", "app": "2"}]}}, "same id"),
         ({"models": {}, "default": "a"}, "/default: is none of the models"),
+        ({"models": {}, "fallback_on": {"a": [500]}}, "/fallback_on/a: is not one of the models"),
+        ({"models": {"a": []}, "fallback_on": {"a": [504]}}, "only 500 and 502"),
         ({"models": {}, "model": "a"}, "/model: is unknown"),
     ],
 )
@@ -60,13 +61,39 @@ def test_a_catalogue_is_read_strictly(value: object, fault: str) -> None:
         read_catalogue(value)
 
 
-def test_a_model_whose_hosts_are_full_or_gone_is_saturated() -> None:
-    """13.16: full hosts are told from a model that nothing serves."""
-    standings = {"full": Standing.FULL, "gone": Standing.AWAY}
-    both = (Deployment("b1", "full"), Deployment("e1", "gone"))
-    found = Catalogue({"both": both, "off": (Deployment("b1", "full", 0),)})
-    assert choose(found, "both", standings.__getitem__, 0.5) is Reason.SATURATED
-    assert choose(found, "off", standings.__getitem__, 0.5) is Reason.NO_UPSTREAM
+def test_priority_comes_before_locality_and_weight() -> None:
+    """13.17: a peer's hosts come before a lower priority, and unavailable local hosts come last."""
+    deployments = (
+        Deployment("spare", "provider", weight=1_000, priority=1),
+        Deployment("down", "gone"),
+        Deployment("gpu", "llama"),
+        Deployment("drained", "llama", weight=0),
+        Deployment("off", "suspended"),
+    )
+    standings = {"provider": Standing.SERVING, "gone": Standing.AWAY, "llama": Standing.SERVING}
+
+    def order(*, peers: bool) -> list[str]:
+        found = candidates(deployments, standings, lambda: 0.9, peers=peers)
+        return [one.deployment.deployment_id + "@peers" * one.remote for one in found]
+
+    assert order(peers=False) == ["gpu", "spare", "down"]
+    assert order(peers=True) == ["gpu", "gpu@peers", "down@peers", "spare", "spare@peers", "down"]
+    standings = {"llama": Standing.FULL}
+    assert order(peers=False) == []
+
+
+@pytest.mark.parametrize(
+    ("llm", "fault"),
+    [
+        ({"output": 0}, "must be a whole number"),
+        ({"temperature": 1}, "must be an object, of"),
+        ({"paths": {}}, "applies to the whole catalog"),
+    ],
+)
+def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:
+    models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
+    with pytest.raises(ValueError, match=f'model "m", deployment "gpu": .*{fault}'):
+        read_terms({"catalogue": {"models": models}})
 
 
 FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r\n'

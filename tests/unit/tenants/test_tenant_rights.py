@@ -41,9 +41,10 @@ def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Cha
     return {app_key(app_id): register(app_id=app_id, tenant=tenant, **fields)}
 
 
-def catalog(*deployed: str) -> Change:
-    deployments = [{"id": name, "app": name} for name in deployed]
-    return app("chat", terms=read_terms({"catalogue": {"models": {"m": deployments}}}))
+def catalog(*deployed: str, fallback_on: tuple[int, ...] = (), **fields: Any) -> Change:
+    deployments = [{"id": name, "app": name, **fields} for name in deployed]
+    catalogue = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
+    return app("chat", terms=read_terms({"catalogue": catalogue}))
 
 
 def rules(app_id: str = "shop", **document: Any) -> Change:
@@ -117,6 +118,31 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "deploy unregistered app": ({}, catalog("hosted"), "unknown_app"),
     "keep granted deployment": (THEIRS | app() | catalog("theirs"), catalog("theirs", "shop"), OK),
     "take over foreign app": (THEIRS, app("theirs"), "unknown_app"),
+    "priority of granted deployment": (
+        THEIRS | catalog("theirs"),
+        catalog("theirs", priority=1),
+        OK,
+    ),
+    "settings of own deployment": (
+        app(),
+        catalog("shop", fallback_on=(500,), llm={"model": "x"}),
+        OK,
+    ),
+    "model of granted deployment": (
+        THEIRS | catalog("theirs"),
+        catalog("theirs", llm={"model": "x"}),
+        "not_allowed",
+    ),
+    "price of granted deployment": (
+        THEIRS | catalog("theirs", llm={"weights": {"input": 9}}),
+        catalog("theirs"),
+        "not_allowed",
+    ),
+    "free errors on granted deployment": (
+        THEIRS | catalog("theirs"),
+        catalog("theirs", fallback_on=(500,)),
+        "not_allowed",
+    ),
     "id of a deployed app": (catalog("gpu"), app("gpu"), "name_taken"),
     "id in an enrollment token": (
         {"tokens.t": EnrolmentToken("t", "0" * 64, ("gpu",), uses=1, expires=0.0)},

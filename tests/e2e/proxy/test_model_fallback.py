@@ -1,0 +1,309 @@
+"""Fallback between model servers, deployments and clusters (contract 13.27, 13.28)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+
+from tests.support.api_keys import register
+from tests.support.budget_gateway import CHAT, left_of
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.raw_http import Answer
+from tests.support.upstreams import Connection
+
+USED = 50
+DAY = 1_000_000
+HOSTS = {"a": "c1", "b": "c1", "pair-1": "c1", "pair-2": "c1", "far": "c2"}
+"""The cluster of each host. Its app is the part of its name before the hyphen."""
+Behavior = Callable[[Connection], object]
+
+
+def refusing(status: int, retry_after: int = 300) -> Behavior:
+    body = b'{"error": "declined with %d"}' % status
+    return lambda to: to.reply(body, f"{status} No", f"Retry-After: {retry_after}")
+
+
+def refusing_in_chunks(*chunks: bytes, end: bytes = b"0\r\n\r\n") -> Behavior:
+    head = b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\nRetry-After: 300\r\n\r\n"
+    return lambda to: to.send(head, *(b"%x\r\n%b\r\n" % (len(one), one) for one in chunks), end)
+
+
+def sidecar_error(failed: str, sent: str) -> Behavior:
+    return lambda to: to.reply(b"", "502 No", f"x-smartgw-answer: failed={failed}; sent={sent}")
+
+
+class Models:
+    """Two clusters whose model servers fail as a test tells them to.
+
+    Attributes:
+        failing: what a host does instead of answering, by its name or by `NAME/DEPLOYMENT`.
+        received: the host and the body of each call.
+    """
+
+    def __init__(self, clusters: Federation) -> None:
+        self.clusters = clusters
+        self.gateway = clusters.gateways["c1"]
+        self.failing: dict[str, Behavior] = {}
+        self.received: list[tuple[str, dict[str, Any]]] = []
+        self._numbers = count()
+        for name, cluster in HOSTS.items():
+            clusters.host(cluster, name.partition("-")[0], partial(self.serve, name))
+        for app in ("a", "b", "far", "nobody"):
+            register(self.gateway, app)
+
+    def serve(self, name: str, connection: Connection) -> None:
+        while True:
+            request = connection.request()
+            self.received.append((name, json.loads(request.body)))
+            deployment = b"".join(request.all("x-smartgw-deployment")).decode()
+            behavior = self.failing.get(f"{name}/{deployment}") or self.failing.get(name)
+            if behavior is None:
+                body = {"host": name, "usage": {"prompt_tokens": USED, "completion_tokens": 0}}
+                fields = "Content-Type: application/json"
+                connection.reply(json.dumps(body).encode(), "200 OK", fields)
+            else:
+                behavior(connection)
+
+    def catalog(
+        self, *apps: str | dict[str, Any], day: int = DAY, fallback_on: tuple[int, ...] = ()
+    ) -> str:
+        """Return the hostname of a new catalog whose model `m` prefers these apps in order."""
+        deployments = [
+            {"id": f"d{index}", "priority": index} | ({"app": one} if isinstance(one, str) else one)
+            for index, one in enumerate(apps)
+        ]
+        catalog = {"models": {"m": deployments}, "fallback_on": {"m": fallback_on}}
+        app = f"catalog-{next(self._numbers)}"
+        register(self.gateway, app, catalogue=catalog, budget={"day": day})
+        hostname = f"{app}.{BASE_DOMAIN}"
+
+        def lists(gateway: Gateway) -> bool:
+            return gateway.ask(hostname, "/v1/models").status == 200
+
+        for gateway in self.clusters.gateways.values():
+            wait_until(partial(lists, gateway))
+        return hostname
+
+    def call(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[Answer, list[str]]:
+        """Return the response to a call, and the hosts that received the call."""
+        self.received.clear()
+        body = json.dumps({"model": "m", **fields}).encode()
+        answer = self.gateway.ask(hostname, path, "POST", body=body)
+        return answer, [name for name, _ in self.received]
+
+    def route(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[int, list[str]]:
+        answer, hosts = self.call(hostname, path, **fields)
+        return answer.status, hosts
+
+    def spent(self, hostname: str, cluster: str = "c1") -> int:
+        """Return the units that a cluster has charged. A token count costs 1 unit to find out."""
+        self.failing = {name: refusing(503) for name, at in HOSTS.items() if at != cluster}
+        gateway = self.clusters.gateways[cluster]
+        answer = gateway.ask(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')
+        assert HOSTS[json.loads(answer.body)["host"]] == cluster
+        return DAY - left_of(answer, "caller-day") - 1
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Models]:
+    with Federation(tmp_path_factory.mktemp("two"), ("c1", "c2"), jetstream=True) as clusters:
+        yield Models(clusters)
+
+
+@pytest.fixture
+def models(shared: Models) -> Models:
+    shared.failing.clear()
+    return shared
+
+
+@pytest.mark.parametrize("status", [429, 503, 529])
+def test_a_declined_call_falls_back_and_the_server_cools_down(models: Models, status: int) -> None:
+    hostname = models.catalog("a", "b")
+    assert models.route(hostname) == (200, ["a"])
+    models.failing["a"] = refusing(status)
+    assert models.route(hostname) == (200, ["a", "b"])
+    assert models.route(hostname) == (200, ["b"])
+    assert models.spent(hostname) == 3 * USED
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        pytest.param(Connection.reset, id="reset"),
+        pytest.param(Connection.close, id="closed"),
+        pytest.param(sidecar_error("upstream_refused", "none"), id="refused behind a sidecar"),
+        pytest.param(sidecar_error("upstream_reset", "full"), id="reset behind a sidecar"),
+        pytest.param(refusing_in_chunks(b"Loading ", b"model"), id="chunked error"),
+        pytest.param(refusing_in_chunks(b"x" * 200_000), id="large error"),
+        pytest.param(refusing_in_chunks(b"Loading ", end=b""), id="error that never ends"),
+    ],
+)
+@pytest.mark.parametrize("first", ["a", "far"])
+def test_a_restarting_server_loses_no_call(models: Models, first: str, failure: Behavior) -> None:
+    hostname = models.catalog(first, "b")
+    models.failing[first] = failure
+    prompt = "x" * 100_000
+    assert models.route(hostname, prompt=prompt) == (200, [first, "b"])
+    assert models.received[-1][1]["prompt"] == prompt
+
+
+def test_all_hosts_of_a_deployment_come_before_the_next_one(models: Models) -> None:
+    hostname = models.catalog("pair", "b")
+    models.failing = {"pair-1": refusing(503), "pair-2": refusing(503)}
+    status, hosts = models.route(hostname)
+    assert (status, sorted(hosts[:2]), hosts[2:]) == (200, ["pair-1", "pair-2"], ["b"])
+
+
+def test_an_llm_app_without_a_catalog_tries_its_next_host(models: Models) -> None:
+    app = models.clusters.app("c1")
+    for name in ("pair-1", "pair-2"):
+        models.clusters.host("c1", app, partial(models.serve, name))
+    register(models.gateway, app, protocol="llm")
+    hostname = f"{app}.{BASE_DOMAIN}"
+    wait_until(lambda: models.route(hostname, "/no-such-operation")[0] == 404)
+    models.failing["pair-1"] = refusing(503)
+    routes = [models.route(hostname) for _ in range(30)]
+    assert {status for status, _ in routes} == {200}
+    assert sum("pair-1" in hosts for _, hosts in routes) == 1
+
+
+def test_a_cooldown_affects_neither_other_deployments_nor_other_catalogs(models: Models) -> None:
+    hostname = models.catalog("a", "a", "b")
+    other = models.catalog("a", "b")
+    models.failing["a/d0"] = refusing(429)
+    assert models.route(hostname) == (200, ["a", "a"])
+    assert models.route(hostname) == (200, ["a"])
+    models.failing.clear()
+    assert models.route(other) == (200, ["a"])
+
+
+def test_a_server_gets_calls_again_after_its_retry_after(models: Models) -> None:
+    hostname = models.catalog("a", "b")
+    models.failing["a"] = refusing(503, retry_after=1)
+    assert models.route(hostname) == (200, ["a", "b"])
+    models.failing.clear()
+    wait_until(lambda: models.route(hostname) == (200, ["a"]))
+
+
+def test_a_server_in_cooldown_is_the_last_resort(models: Models) -> None:
+    hostname = models.catalog("a", "b")
+    models.failing = {"a": refusing(503)}
+    assert models.route(hostname) == (200, ["a", "b"])
+    models.failing = {"b": refusing(503)}
+    assert models.route(hostname) == (200, ["b", "a"])
+
+
+@pytest.mark.parametrize("last", ["b", "far"])
+def test_the_caller_gets_the_last_real_answer(models: Models, last: str) -> None:
+    hostname = models.catalog("a", last, "nobody")
+    models.failing = {"a": refusing(503), last: refusing(429, retry_after=77)}
+    answer, hosts = models.call(hostname)
+    assert (answer.status, hosts) == (429, ["a", last])
+    assert (answer.one("retry-after"), answer.body) == ("77", b'{"error": "declined with 429"}')
+    assert not answer.all("x-smartgw-answer")
+    models.failing = dict.fromkeys(HOSTS, refusing_in_chunks(b"Loading ", b"model"))
+    answer, hosts = models.call(hostname)
+    assert (answer.status, answer.body, hosts) == (503, b"Loading model", ["a", last])
+
+
+def test_a_dropped_call_that_no_other_server_takes_is_reported_as_sent(models: Models) -> None:
+    hostname = models.catalog("a", "nobody")
+    models.failing["a"] = Connection.reset
+    answer, hosts = models.call(hostname)
+    assert (answer.status, answer.one("x-smartgw-request-sent"), hosts) == (502, "full", ["a"])
+
+
+@pytest.mark.parametrize("first", ["a", "far"])
+def test_fallback_after_an_error_is_opt_in(models: Models, first: str) -> None:
+    usual = models.catalog(first, "b")
+    opted_in = models.catalog(first, "b", fallback_on=(500,))
+    for status in (500, 502, 504, 400):
+        models.failing[first] = refusing(status)
+        assert models.route(usual) == (status, [first])
+    models.failing[first] = refusing(502)
+    assert models.route(opted_in) == (502, [first])
+    models.failing[first] = refusing(500)
+    assert models.route(opted_in) == (200, [first, "b"])
+
+
+@pytest.mark.parametrize("first", ["a", "far"])
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        ("/v1/responses", {}),
+        ("/v1/responses", {"store": None}),
+        ("/v1/responses", {"store": False, "background": True}),
+        (CHAT, {"store": True}),
+        (CHAT, {"store": "true"}),
+    ],
+)
+def test_a_call_that_stores_a_response_is_sent_once(
+    models: Models, first: str, path: str, fields: dict[str, Any]
+) -> None:
+    for failure, status in ((refusing(503), 503), (Connection.reset, 502)):
+        models.failing[first] = failure
+        assert models.route(models.catalog(first, "b"), path, **fields) == (status, [first])
+
+
+def test_a_stored_call_moves_only_if_no_server_has_received_it(models: Models) -> None:
+    models.failing["a"] = sidecar_error("upstream_refused", "none")
+    assert models.route(models.catalog("a", "b"), store=True) == (200, ["a", "b"])
+    models.failing["a"] = refusing(503)
+    assert models.route(models.catalog("a", "b"), "/v1/responses", store=False) == (200, ["a", "b"])
+
+
+def test_nothing_is_retried_once_the_response_has_begun(models: Models) -> None:
+    def cut_short(connection: Connection) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{")
+        connection.close()
+
+    models.failing["a"] = cut_short
+    answer, hosts = models.call(models.catalog("a", "b"))
+    assert (answer.status, answer.body, hosts) == (200, b"{", ["a"])
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", "b"), ("far", "b"), ("far", "far")])
+def test_each_deployment_gets_its_own_body_and_price(
+    models: Models, first: str, second: str
+) -> None:
+    ours = {"model": "ours", "output": 10}
+    theirs = {"model": "theirs", "output": 20, "cap": "max_completion_tokens"}
+    priced = theirs | {"weights": {"input": 3}}
+    hostname = models.catalog({"app": first, "llm": ours}, {"app": second, "llm": priced})
+    models.failing[f"{first}/d0"] = refusing(503)
+    assert models.route(hostname) == (200, [first, second])
+    assert [body for _, body in models.received] == [
+        {"model": "ours", "max_tokens": 10},
+        {"model": "theirs", "max_completion_tokens": 20},
+    ]
+    assert models.spent(hostname, HOSTS[second]) == 3 * USED
+
+
+@pytest.mark.parametrize("failure", [refusing(500), refusing(503), Connection.reset])
+def test_a_peer_does_not_charge_for_a_failed_attempt(models: Models, failure: Behavior) -> None:
+    hostname = models.catalog("far", "far", fallback_on=(500,))
+    models.failing["far/d0"] = failure
+    assert models.route(hostname) == (200, ["far", "far"])
+    assert models.spent(hostname, "c2") == USED
+
+
+def test_a_peers_budget_is_not_evaded_by_fallback(models: Models) -> None:
+    hostname = models.catalog("far", "b", day=120)
+    assert models.route(hostname, max_tokens=20) == (200, ["far"])
+    answer, hosts = models.call(hostname, max_tokens=20)
+    assert (json.loads(answer.body)["error"]["code"], hosts) == ("rate_limited", [])
+
+
+def test_fallbacks_and_cooldowns_are_counted(models: Models) -> None:
+    names = ('smartgw_model_fallbacks_total{reason="declined"}', "smartgw_model_cooldowns_total")
+    before = [models.clusters.metric("c1", name) for name in names]
+    models.failing["a"] = refusing(503)
+    assert models.route(models.catalog("a", "b")) == (200, ["a", "b"])
+    for name, value in zip(names, before, strict=True):
+        wait_until(lambda name=name, value=value: models.clusters.metric("c1", name) > value)  # type: ignore[misc]
