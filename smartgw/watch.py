@@ -52,6 +52,7 @@ from smartgw.processes.tunnel_control import HostTunnels
 from smartgw.routing.clusters import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.tunnels import TunnelPlace
+from smartgw.state.catalog_bypass import find_bypasses
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.durable import DurableState
 from smartgw.state.records import FORMS, App
@@ -190,6 +191,8 @@ class ProblemWatch:
             keys_of=self._query_keys_of,
         )
         self._capacity = CapacityWatch()
+        self._bypasses: list[PartFault] = []
+        self._bypasses_digest = ""
         self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
         self._figures = gateway.figures()
         self._book = ReportBook()
@@ -438,7 +441,8 @@ class ProblemWatch:
 
     async def _search(self, now: float) -> list[PartFault]:
         """Return all faults. Requests go on while the apps of lost hosts are looked at."""
-        faults = [*self._gateway.faults(), *self.usage.faults()]
+        bypasses = await self._search_bypasses()
+        faults = [*self._gateway.faults(), *self.usage.faults(), *bypasses]
         since = time.monotonic()
         for fault in self._of_hosts(now):
             if fault is not None:
@@ -447,6 +451,16 @@ class ProblemWatch:
                 await asyncio.sleep(0)
                 since = time.monotonic()
         return [*faults, *self._around(now)]
+
+    async def _search_bypasses(self) -> list[PartFault]:
+        """Return the ways around catalogs, which are searched again only after a change."""
+        desired = self._gateway.desired
+        if desired is None or not desired.deployed:
+            return []
+        if desired.digest != self._bypasses_digest:
+            self._bypasses = await asyncio.to_thread(find_bypasses, desired)
+            self._bypasses_digest = desired.digest
+        return self._bypasses
 
     def _of_hosts(self, now: float) -> Iterator[PartFault | None]:
         """See `HostWatch.faults`."""

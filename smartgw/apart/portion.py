@@ -13,7 +13,7 @@ from smartgw.bundles.checksums import Checksums
 from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.rollouts.rollout import keys_for
 from smartgw.state.desired import Desired, Skipped, value_of
-from smartgw.state.records import App, RecordKind, encode, key_of, kind_of
+from smartgw.state.records import App, RecordKind, app_key, encode, key_of, kind_of
 from smartgw.state.rule_records import PLATFORM, rules_key
 from smartgw.tenants.records import Secret, Tenant
 from smartgw_hosts.protocol.enrolment import Enrolment, allows
@@ -53,6 +53,7 @@ class Portion:
         keys = set(desired.records.differing(self._desired.records))
         before, self._desired = self._desired, desired
         moved = self._follow_apps(before, keys)
+        keys.update(map(app_key, desired.deployed.differing(before.deployed)))
         hosts = {key for key in keys if kind_of(key) in _OF_HOSTS}
         if hosts or moved:
             self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
@@ -61,9 +62,7 @@ class Portion:
         # The plugins of all apps run there too, and need their secrets.
         copied = (*desired.secret_keys(PLATFORM).values(), *keys_for(desired, self._tenants))
         derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
-        wanted = {
-            key: value_of(desired.records.get(key)) if self._has(key) else None for key in keys
-        }
+        wanted = {key: self._value(key) if self._has(key) else None for key in keys}
         wanted |= dict.fromkeys(self._derived) | derived
         self._derived = derived
         changed = {key: value for key, value in wanted.items() if self.values.get(key) != value}
@@ -73,6 +72,13 @@ class Portion:
                 del self.values[key]
             else:
                 self.values[key] = value
+
+    def _value(self, key: str) -> bytes | None:
+        record = self._desired.record(key)
+        if isinstance(record, App) and self._desired.is_catalog_only(record.app_id):
+            # The catalog that closes the app may belong to a tenant outside the portion.
+            return encode(record.as_internal())
+        return value_of(self._desired.records.get(key))
 
     def _has(self, key: str) -> bool:
         kind = kind_of(key)

@@ -282,6 +282,7 @@ class Control:
             "plain_http": app.plain_http,
             "tenant": app.tenant,
             **write_terms(app.terms),
+            "internal": desired.is_internal(app.app_id),
             "served": [*below, *hostnames],
             "etag": etag_of(stored),
             "updated_at": updated_at(stored),

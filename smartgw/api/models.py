@@ -505,6 +505,10 @@ class AppResource(StoredObject, PolicyResource, TermsForm):
     hostnames: list[str] = Field(examples=[["www.shop.example"]])
     labels: dict[str, str] = Field(examples=[{"tier": "gold"}])
     tenant: str | None = Field(examples=["acme"])
+    internal: bool = Field(
+        examples=[False],
+        description="Whether the app is internal now, by its `exposure` or as a deployment.",
+    )
     served: list[str] = Field(
         examples=[["shop.smart-app.example", "www.shop.example"]],
         description="The hostnames that are the app's now.",

@@ -21,7 +21,6 @@ from smartgw.api.answers import ApiError, json_body, parameter, rfc3339
 from smartgw.api.gateway import GatewayView
 from smartgw.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.api.relay import ReadCall, Relay
-from smartgw.callers.terms import OPEN
 from smartgw.errors import ANSWERS, Reason
 from smartgw.problems.catalogue import RUNBOOK, USUAL
 from smartgw.problems.counts import median_ms
@@ -308,8 +307,7 @@ def host_json(
 
 def _closed(apps: Sequence[str], desired: Desired) -> list[str]:
     """Return the apps that are not for everybody, but for whoever reaches the host's port."""
-    known = ((app_id, desired.app(app_id)) for app_id in apps)
-    return [app_id for app_id, app in known if app is not None and (app.terms or OPEN).closed]
+    return [app_id for app_id in apps if desired.is_closed(app_id)]
 
 
 KEPT_SECONDS = 1.0

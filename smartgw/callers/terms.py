@@ -115,6 +115,7 @@ class AppTerms:
         max_body: maximum size of a request body in bytes, or None.
         llm: None unless `protocol` is LLM.
         catalogue: the models that the app has instead of hosts, or None (contract 13.14).
+        public: the app is served to the outside even if a catalog deploys it (contract 13.14).
     """
 
     anyone: bool = True
@@ -127,6 +128,7 @@ class AppTerms:
     max_body: int | None = None
     llm: LlmTerms | None = None
     catalogue: Catalogue | None = None
+    public: bool = False
     asks: bool = field(init=False)
     """Credentials are the gateway's affair here, not the app's."""
     is_free: bool = field(init=False)
@@ -155,9 +157,9 @@ def read_terms(members: Mapping[str, object]) -> AppTerms | None:
     anyone, keys, sessions, issuers = read_callers(members.get("callers", ["anyone"]))
     catalogue = _catalogue(members.get("catalogue"))
     usual = "http" if catalogue is None else "llm"
-    exposure, named = members.get("exposure", "public"), members.get("protocol", usual)
-    if exposure not in ("public", "internal"):
-        raise ValueError('exposure: must be "public" or "internal"')
+    exposure, named = members.get("exposure", "auto"), members.get("protocol", usual)
+    if exposure not in ("auto", "public", "internal"):
+        raise ValueError('exposure: must be "auto", "public" or "internal"')
     if named not in ("http", "v2", "llm"):
         raise ValueError('protocol: must be "http", "v2" or "llm"')
     protocol = AppProtocol(str(named))
@@ -178,6 +180,7 @@ def read_terms(members: Mapping[str, object]) -> AppTerms | None:
         None if most is None else _whole("max_body", most, BODIES),
         llm,
         catalogue,
+        public=exposure == "public",
     )
     return None if terms == OPEN else terms
 
@@ -194,7 +197,7 @@ def write_terms(terms: AppTerms | None) -> dict[str, object]:
     budget, llm = terms.budget, terms.llm
     values = (
         callers,
-        "internal" if terms.internal else "public",
+        "internal" if terms.internal else "public" if terms.public else "auto",
         terms.protocol.value,
         None if budget is None else write_budget(budget),
         terms.max_body,

@@ -62,13 +62,13 @@ class TenantSites:
             self._claims.get(app_of_claim(key), {}).pop(key, None)
             return self._put(key, [])
         self._claims.setdefault(claim.app_id, {})[key] = base
-        internal = _is_internal(desired, claim.app_id)
+        internal = desired.is_internal(claim.app_id)
         return self._put(key, [] if internal else [_of_claim(claim, base)])
 
     def follow_app(self, desired: Desired, app_id: str) -> Collection[str]:
         """Apply a change of an app. No certificate names an internal one (14.3)."""
         app = desired.app(app_id)
-        named = app is not None and not _is_internal(desired, app_id)
+        named = app is not None and not desired.is_internal(app_id)
         hostnames = desired.names(app)[1] if app is not None and named else ()
         vouched = [Site((name,), Way.HTTP, app_id) for name in hostnames]
         changed = self._put(app_key(app_id), vouched)
@@ -97,11 +97,6 @@ def is_retired(site: Site, desired: Desired) -> bool:
         return False
     app = desired.app(site.app_id)
     return app is None or app.state is AppState.RETIRED
-
-
-def _is_internal(desired: Desired, app_id: str) -> bool:
-    app = desired.app(app_id)
-    return app is not None and app.terms is not None and app.terms.internal
 
 
 def _of_claim(claim: DomainClaim, base: str) -> Site:

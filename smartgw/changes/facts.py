@@ -35,6 +35,7 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
         sessions=wanted.sessions,
         issuers=wanted.issuers,
         internal=wanted.internal,
+        public=wanted.public,
     )
     after = replace(before, state=new.state, terms=None if terms == OPEN else terms)
     return old if after == before else after
@@ -58,7 +59,7 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
         common = has
     elif has.anyone or not common.asks:
         common = had
-    terms = replace(common, internal=had.internal or has.internal)
+    terms = replace(common, internal=had.internal or has.internal, public=had.public and has.public)
     state = old.state if new.state is AppState.ACTIVE else new.state
     return with_facts(old, App(new.app_id, state=state, terms=terms))
 
@@ -68,6 +69,7 @@ def with_later_facts(old: App, before: App, after: App) -> Record | None:
     state = old.state if after.state is before.state else after.state
     had, has, kept = before.terms or OPEN, after.terms or OPEN, old.terms or OPEN
     same_callers = all(getattr(had, name) == getattr(has, name) for name in _CALLERS)
-    internal = kept.internal if had.internal == has.internal else has.internal
-    terms = replace(kept if same_callers else has, internal=internal)
+    exposure = kept if (had.internal, had.public) == (has.internal, has.public) else has
+    callers = kept if same_callers else has
+    terms = replace(callers, internal=exposure.internal, public=exposure.public)
     return with_facts(old, App(old.app_id, state=state, terms=terms))

@@ -1,12 +1,11 @@
 """Finds the records that point to an app, so that no deletion cascades (contract 16.2)."""
 
-import json
 from collections.abc import Iterable
 
 from smartgw.state.desired import Desired
 from smartgw.state.domain_records import DomainClaim
 from smartgw.state.records import App
-from smartgw.state.rule_records import RulesHead
+from smartgw.state.rule_records import RulesHead, upstream_apps
 
 
 def apps_named(desired: Desired, key: str) -> frozenset[str]:
@@ -19,17 +18,6 @@ def apps_named(desired: Desired, key: str) -> frozenset[str]:
     if isinstance(record, App) and record.terms and (catalogue := record.terms.catalogue):
         return frozenset(one.app_id for some in catalogue.models.values() for one in some)
     return frozenset()
-
-
-def upstream_apps(document: bytes | None) -> dict[str, str]:
-    """Return the other apps that rules name, by the name of their upstream."""
-    if not document or b'"app"' not in document:
-        return {}
-    try:
-        upstreams = json.loads(document)["upstreams"].items()
-        return {name: str(one["app"]) for name, one in upstreams if one.get("app")}
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return {}
 
 
 class References:

@@ -24,6 +24,7 @@ from smartgw.cli.endpoint import (
     outdated,
 )
 from smartgw.cli.layout import beside, listing, plural, tell
+from smartgw.cli.llm_options import LLM_ARGUMENTS, llm_changes
 from smartgw.cli.parser import argument
 from smartgw.cli.tenants import suspended_tenants
 from smartgw.cli.waiting import WAIT, conclude, patient
@@ -45,6 +46,7 @@ examples:
   smartgw apps set reports --deadline 300
   smartgw apps set chat --sticky cookie
   smartgw apps set chat --callers keys role:invoker@https://id.example
+  smartgw apps set chat --protocol llm --llm-output 1024 --llm-weights output=4
   smartgw apps suspend shop
   smartgw apps resume shop
   smartgw apps show shop --json
@@ -199,6 +201,7 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
             told = {"head": args.deadline, "gap": args.gap}
             seconds = {name: value or None for name, value in told.items() if value is not None}
             wanted["deadlines"] = before.get("deadlines", {}) | seconds
+            wanted |= llm_changes(args, {**before, **wanted})
         return wanted
 
     answer = change(gateways, args.app, changed, query)
@@ -210,6 +213,8 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
     what = "is registered and" if answer.status == 201 else "is"
     where = "served as" if app["state"] == "active" else "and reserves"
     summary = f"{args.app} {what} {app['state']}, {where} {names}"
+    if app.get("internal"):
+        summary += " (internal: not reachable from outside)"
     return conclude(args, app, [summary, *_suspension_notes(gateways, app)])
 
 
@@ -292,6 +297,20 @@ def _units(text: str) -> tuple[str, int]:
     return name, _limit(units, 1_000_000_000)
 
 
+CALLERS = argument(
+    "--callers",
+    nargs="+",
+    metavar="WHO",
+    type=_caller,
+    help="who may call it: anyone, keys, sessions, role:ROLE@ISSUER, subject:SUBJECT@ISSUER",
+)
+BUDGET = argument(
+    "--budget",
+    nargs="*",
+    metavar="OF=UNITS",
+    type=_units,
+    help="of app, caller and day; none for the default",
+)
 _APP = argument("app", metavar="APP", help="the app's id")
 ACTIONS = {
     "list": action(
@@ -348,25 +367,15 @@ ACTIONS = {
         argument(
             "--plain-http", choices=("yes", "no"), help="whether it is served over plain HTTP, too"
         ),
+        CALLERS,
         argument(
-            "--callers",
-            nargs="+",
-            metavar="WHO",
-            type=_caller,
-            help="who may call it: anyone, keys, sessions, role:ROLE@ISSUER, "
-            "subject:SUBJECT@ISSUER",
-        ),
-        argument(
-            "--exposure", choices=("public", "internal"), help="internal: at listen.trusted only"
+            "--exposure",
+            choices=("auto", "public", "internal"),
+            help="internal: at listen.trusted only; auto: internal if a catalog deploys the app",
         ),
         argument("--protocol", choices=("http", "v2", "llm"), help="what it speaks above HTTP"),
-        argument(
-            "--budget",
-            nargs="*",
-            metavar="OF=UNITS",
-            type=_units,
-            help="of app, caller and day; none for the default",
-        ),
+        BUDGET,
+        *LLM_ARGUMENTS,
         argument(
             "--max-body",
             metavar="BYTES",

@@ -238,6 +238,12 @@ async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None
         remedy = f"smartgw apps set {app} --label NAME"
         _log.warning("%s has no hostname; give it one: %s", app, remedy, extra={"copy": remedy})
         return
+    if await asyncio.to_thread(member.is_internal):
+        text = "%s is ready. It is internal, so catalogs reach it but %s returns 404"
+        _log.info(text, app, member.urls[0])
+        facts["urls"] = []
+        if not as_json:
+            return
     with suppress(BrokenPipeError):  # whoever does not read it is served all the same
         print(json.dumps(facts) if as_json else member.urls[0], flush=True)
 

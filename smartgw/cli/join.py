@@ -203,9 +203,17 @@ class Member:
             return False
         if host.status != 200 or (host.body["state"], host.body["address"]) != ("healthy", address):
             return False
-        return self.hostname is None or all(
-            self._serves(cluster, address) for cluster in self.demo.clusters
-        )
+        if self.hostname is None or self.is_internal():
+            return True
+        return all(self._serves(cluster, address) for cluster in self.demo.clusters)
+
+    def is_internal(self) -> bool:
+        """Return whether the app is internal, as it is when it serves a deployment."""
+        try:
+            app = ask(self.cluster.gateway, "GET", f"/api/v3/apps/{quote(self.apps[0], safe='')}")
+        except Unreachable:
+            return False
+        return app.status == 200 and bool(app.body.get("internal"))
 
     def _serves(self, cluster: DemoCluster, address: str) -> bool:
         asked = urlencode({"host": self.hostname, "method": "GET"})

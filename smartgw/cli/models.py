@@ -5,11 +5,22 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+from urllib.parse import quote
 
 from smartgw.cli import CommandError
-from smartgw.cli.apps import change
-from smartgw.cli.endpoint import GATEWAY, WHERE, ApiEndpoint, action, done, endpoints, listed
+from smartgw.cli.apps import BUDGET, CALLERS, change
+from smartgw.cli.endpoint import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    action,
+    ask_any,
+    done,
+    endpoints,
+    listed,
+)
 from smartgw.cli.layout import listing, tell
+from smartgw.cli.llm_options import LLM_ARGUMENTS, llm_changes
 from smartgw.cli.parser import argument, checked
 from smartgw.models.catalogue import ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
@@ -28,7 +39,7 @@ responds with 429, 503 or 529.
 {WHERE}
 examples:
   smartgw models
-  smartgw models set acme llama-3 stable=llama
+  smartgw models set acme llama-3 stable=llama --callers keys --budget day=1000000
   smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
   smartgw models set acme llama-3 gpu=llama spare=provider,priority=1,model=llama-3-70b
   smartgw models set acme llama-3 --fallback-on 500,502
@@ -65,7 +76,7 @@ def run(args: argparse.Namespace) -> int:
             fallback_on[args.model] = args.fallback_on
         if args.default is not None:
             catalogue["default"] = args.model if args.default == "yes" else None
-        return {"catalogue": catalogue, "protocol": "llm"}
+        return {"catalogue": catalogue, **_settings(args, app)}
 
     app = done(change(gateways, args.app, changed), (200, 201))
     found = app["catalogue"]["models"].get(args.model)
@@ -73,9 +84,42 @@ def run(args: argparse.Namespace) -> int:
     names = ", ".join(app["served"]) or "no hostname"
     lines = [f"{args.model} {text} {args.app}, served as {names}"]
     if found:
+        lines += _access_notes(gateways, app, found)
         lines.append(_SHARED_CACHE)
     tell(app["catalogue"], lines, as_json=args.json)
     return 0
+
+
+def _settings(args: argparse.Namespace, app: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of the catalog's app that the options of `set` change."""
+    fields: dict[str, Any] = {"protocol": "llm"}
+    if args.callers is not None:
+        fields["callers"] = args.callers
+    if args.budget is not None:
+        fields["budget"] = dict(args.budget) or None
+    return fields | llm_changes(args, {**app, **fields})
+
+
+def _access_notes(
+    gateways: Sequence[ApiEndpoint],
+    catalog: Mapping[str, Any],
+    deployments: Sequence[Mapping[str, Any]],
+) -> Iterator[str]:
+    """Yield who can reach a model, through its catalog and around it."""
+    catalog_id = catalog["app_id"]
+    for app_id in sorted({one["app"] for one in deployments} - {catalog_id}):
+        try:
+            answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
+        except CommandError:
+            break  # The model has been saved, so the command has succeeded.
+        if answer.status != 200:
+            continue
+        if answer.body.get("internal"):
+            yield f'App "{app_id}" is internal: outside callers reach it only through a catalog.'
+        else:
+            yield f"""Warning: app "{app_id}" is public, so the catalog does not protect it."""
+    if "anyone" in catalog["callers"] and not catalog.get("internal"):
+        yield f'Anyone can call "{catalog_id}". To require an API key, add --callers keys.'
 
 
 def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
@@ -179,6 +223,9 @@ ACTIONS = {
             "none turns this off",
         ),
         argument("--default", choices=("yes", "no"), help="whether calls without a model get it"),
+        CALLERS,
+        BUDGET,
+        *LLM_ARGUMENTS,
     ),
     "remove": action("forget a model", _APP, _MODEL),
 }

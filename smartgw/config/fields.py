@@ -45,6 +45,7 @@ from smartgw.config.values import (
 )
 from smartgw.config.vault import VaultConfig
 from smartgw.routing.names import canonical_origin
+from smartgw_hosts.protocol.ids import check_app_id
 
 ANY_ADDRESS = {"0.0.0.0", "::"}
 Addresses = tuple[str, ...] | str | None
@@ -515,6 +516,12 @@ class ProxyConfig(Section):
         "only if an app uses it for something else.",
     )
 
+    default_catalog: Annotated[str, AfterValidator(check_app_id)] | None = Field(
+        default=None,
+        examples=["models"],
+        description="The catalog that serves `/v1/` requests addressed to an IP address or "
+        "`localhost`, for clients that cannot resolve its hostname.",
+    )
     cache_salt_field: FieldName = Field(
         default="x-smartgw-cache-salt",
         examples=["X-Cache-Salt"],

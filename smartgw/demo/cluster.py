@@ -27,8 +27,8 @@ APPS = ("shop", "blog")
 LAPTOP, LAPTOP_APP = "laptop", "wiki"
 """The host that dials its gateway, and its app. The first cluster owns that."""
 CHAT = "chat"
-"""The app with the demo's model."""
-CHAT_RECORD: Mapping[str, object] = {"protocol": "llm", "callers": ["keys"]}
+"""The app with the demo's model. The tour calls it directly, so it is explicitly public."""
+CHAT_RECORD: Mapping[str, object] = {"protocol": "llm", "callers": ["keys"], "exposure": "public"}
 CATALOGUE: Final = "models"
 """The app that lists the demo's models by name, for everybody."""
 CATALOGUE_RECORD: Mapping[str, object] = {
@@ -293,6 +293,8 @@ class ClusterLayout:
         }
         sections: dict[str, dict[str, object]] = {
             "listen": {"http": [self.http], "https": [self.https], "internal": self.internal},
+            # Node cannot resolve names below .localhost, and its clients cannot set Host.
+            "proxy": {"default_catalog": CATALOGUE},
             # Both can be tried.
             "certs": {"redirect": False},
             "bus": {"servers": self._bus(clusters)},

@@ -61,6 +61,12 @@ _TEXTS: Final[dict[ProblemId, _Text]] = {
         "{hosts} known hosts serve on. New hosts and changes wait.",
         "On the machines of the bus: systemctl status nats-server",
     ),
+    ProblemId.CATALOG_BYPASSED: _Text(
+        WARNING,
+        'App "{app}" {how}, which bypasses {catalog}.',
+        "Callers can use the model without the catalog's keys or budgets.",
+        "{next}",
+    ),
     ProblemId.CERTIFICATE_EXPIRING: _Text(
         WARNING,
         "The certificate of {name} {ends}{why}.",

@@ -21,6 +21,7 @@ class ProblemId(StrEnum):
     APP_SUSPENDED = "app_suspended"
     BUCKET_LOST = "bucket_lost"
     BUS_DOWN = "bus_down"
+    CATALOG_BYPASSED = "catalog_bypassed"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     CERTIFICATE_MISSING = "certificate_missing"
     CLIENTS_LIMITED = "clients_limited"

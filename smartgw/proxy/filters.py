@@ -19,6 +19,7 @@ from smartgw.proxy import edge
 from smartgw.proxy.authenticator import Authenticator, reaches_tenant
 from smartgw.proxy.call_meter import CallMeter
 from smartgw.proxy.catalogues import Catalogues
+from smartgw.proxy.default_catalog import default_catalog
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.plugins.runner import PluginRunner
@@ -93,6 +94,7 @@ class Filters:
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
+        self._default_catalog = settings.proxy.default_catalog
         self._requests = settings.limits.requests
         self._clients, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
         self.limits.configure(settings)
@@ -201,6 +203,8 @@ class Filters:
             vhost = snapshot.public_app(mark.app_id)
             if vhost is None and (mark.inside or mark.by_route):
                 vhost = snapshot.app(mark.app_id)
+                if vhost is not None and not mark.inside and _avoids_catalog(exchange, vhost):
+                    return Reason.NO_UPSTREAM
             if vhost is not None and exchange.routed is not None:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
@@ -215,6 +219,8 @@ class Filters:
             vhost = snapshot.lookup(exchange.hostname)
             if vhost is None and exchange.downstream.client_address.inside:
                 vhost = snapshot.lookup_inside(exchange.hostname)
+            if vhost is None and self._default_catalog is not None:
+                vhost = default_catalog(exchange, snapshot, self._default_catalog)
             if vhost is None:
                 reason = Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
                 return _of_no_app(exchange, reason)
@@ -429,6 +435,12 @@ class Filters:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
+
+
+def _avoids_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
+    """Return whether a peer has routed a request to a deployed app other than through a catalog."""
+    routed = exchange.routed
+    return vhost.policy.catalog_only and (routed is None or routed.deployed is None)
 
 
 def _connection_share(limit: int, busy: int) -> int:

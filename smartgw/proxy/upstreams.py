@@ -125,7 +125,7 @@ def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost
     other = snapshot.app(upstream.app_id)
     if other is None and not snapshot.complete:
         return Reason.NOT_READY
-    if other is None or other.tenant != vhost.tenant:
+    if other is None or other.tenant != vhost.tenant or other.policy.catalog_only:
         return Reason.UNRESOLVED_UPSTREAM
     return OFF.get(other.policy.state, other)
 

@@ -98,6 +98,7 @@ class AppPolicy:
         terms: who may call it and what that costs, None if nothing is said (14.1).
         networks: the networks that its URLs may reach besides public addresses (16.16). None for
             the platform's own apps, which also reach `host_networks`.
+        catalog_only: the app serves a deployment, so other apps' routes cannot reach it (13.14).
     """
 
     state: AppState = AppState.ACTIVE
@@ -111,6 +112,7 @@ class AppPolicy:
     rules: RouteTable | None = None
     terms: AppTerms | None = None
     networks: Networks | None = None
+    catalog_only: bool = False
 
 
 DEFAULT_POLICY = AppPolicy()

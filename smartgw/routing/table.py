@@ -75,6 +75,7 @@ class AppUpdate:
         tenant: whose app it is, empty if it is nobody's.
         rules: its rules as JSON (contract 15.1), None without any. Empty: they cannot be read.
         secrets: those that its rules name, still sealed.
+        implicit: the app has no record, so it exists only while hosts announce it.
     """
 
     app_id: str
@@ -84,6 +85,7 @@ class AppUpdate:
     rules: bytes | None = None
     tenant: str = ""
     secrets: tuple[Secret, ...] = ()
+    implicit: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,7 +512,8 @@ class RoutingTable:
 
     def _unregistered(self, app_id: str) -> bool:
         """Return whether an app is served without being registered."""
-        return app_id not in self._registered and self._is_announced(app_id)
+        app = self._registered.get(app_id)
+        return (app is None or app.implicit) and self._is_announced(app_id)
 
     def _is_announced(self, app_id: str) -> bool:
         return self._announced and (app_id in self._hosts_of or app_id in self._declared)
@@ -524,7 +527,7 @@ class RoutingTable:
         self._build(draft, app_id, registered)
 
     def _build(self, draft: _Draft, app_id: str, registered: AppUpdate | None) -> None:
-        if registered is None and not self._is_announced(app_id):
+        if (registered is None or registered.implicit) and not self._is_announced(app_id):
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)
             return

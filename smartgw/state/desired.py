@@ -19,7 +19,7 @@ from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.domains.names import WILDCARD, wildcard_of
 from smartgw.rollouts.core.pieces import RolloutPiece
 from smartgw.routing.persistent_map import MapBuilder, PersistentMap
-from smartgw.routing.policy import UNREADABLE_POLICY, AppState
+from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key, prober_key
 from smartgw.state.drain_records import DRAINS, HostDrain
@@ -60,6 +60,7 @@ _CLAIMING: Final = (f"{RecordKind.APPS}.", _DOMAIN_KEYS)
 """What the keys of records begin with that claim names."""
 UNVERSIONED: Final = (f"{RecordKind.PROBERS}.", f"{RecordKind.ROLLOUTS}.")
 """What the keys of records begin with that are the gateways' own notes. No version counts them."""
+_NO_APPS: Final[frozenset[str]] = frozenset()
 _ENCODED: Final = b"~"
 """Begins a value in base64, in place of one that does not fit on a line."""
 
@@ -220,6 +221,7 @@ class Desired:
             These are secrets, rules that may name one, parts of rules, gateways apart,
             catalogues, enrollment tokens, inventories, drains, and tenants' apps with unproven
             hostnames.
+        deployed: for each app that serves a deployment, the number of catalogs that name it.
     """
 
     records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
@@ -233,6 +235,7 @@ class Desired:
     lift: int = field(default=0, kw_only=True)
     rollouts: frozenset[tuple[str, int]] = field(default=frozenset(), kw_only=True)
     listed: PersistentMap[str, None] = field(default_factory=PersistentMap, kw_only=True)
+    deployed: PersistentMap[str, int] = field(default_factory=PersistentMap, kw_only=True)
     summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
 
     @property
@@ -291,6 +294,25 @@ class Desired:
         """Return the tenant of an app, or None if it is not registered."""
         app = self.app(app_id)
         return None if app is None else app.belongs_to
+
+    def is_catalog_only(self, app_id: str) -> bool:
+        """Return whether an app is closed because it serves a deployment (contract 13.14)."""
+        if app_id not in self.deployed:
+            return False
+        app = self.app(app_id)
+        return app is None or app.follows_catalogs
+
+    def is_internal(self, app_id: str) -> bool:
+        """Return whether an app is internal, by its own record or because of a catalog."""
+        app = self.app(app_id)
+        declared = app is not None and app.terms is not None and app.terms.internal
+        return declared or self.is_catalog_only(app_id)
+
+    def is_closed(self, app_id: str) -> bool:
+        """Return whether an app is internal or requires a credential."""
+        app = self.app(app_id)
+        declared = app is not None and app.terms is not None and app.terms.closed
+        return declared or self.is_catalog_only(app_id)
 
     def is_tenant_suspended(self, tenant: str) -> bool:
         """Return whether the operator has suspended a tenant (contract 16.16)."""
@@ -400,19 +422,25 @@ class Desired:
             return DomainUpdate(domain, app_of_claim(key)) if key is not None and has else None
         app = self.app(app_id)
         if app is None:
-            return self._unreadable(app_id)
+            return self._unreadable(app_id) or self._implicit(app_id)
         label, hostnames = self.names(app)
         exact = tuple(name.encode() for name in hostnames)
         served = None if label is None else label.encode()
         rules, tenant = self.rules(app_id), app.tenant or ""
         secrets = self.secrets(app_id) if rules else ()
-        policy = app.policy
+        policy = _catalog_only_policy(app) if self.is_catalog_only(app_id) else app.policy
         if self.is_tenant_suspended(app.belongs_to):
             policy = replace(policy, state=AppState.SUSPENDED)
         if rules and app.belongs_to != DEFAULT_TENANT:
             granted = _networks_in(self.record(tenant_key(tenant)))
             policy = replace(policy, networks=tuple(map(ip_network, granted)))
         return AppUpdate(app_id, served, exact, policy, rules, tenant, secrets)
+
+    def _implicit(self, app_id: str) -> AppUpdate | None:
+        """Return the update that closes a deployed app without a record, or None."""
+        if app_id not in self.deployed:
+            return None
+        return AppUpdate(app_id, None, (), _catalog_only_policy(App(app_id)), implicit=True)
 
     def _unreadable(self, app_id: str) -> AppUpdate | None:
         """Return the update of an app whose record cannot be read, or None without a record.
@@ -449,6 +477,7 @@ class Desired:
             frozenset(
                 (
                     *(app.app_id for app in self.all_of(App)),
+                    *self.deployed,
                     *(app for app in map(app_of_key, self.unreadable) if app is not None),
                     *(domain_id(name) for _, record in domains for name in claims_of(record)),
                     *((PLATFORM,) if self.records.get(rules_key(PLATFORM)) is not None else ()),
@@ -503,6 +532,7 @@ class Draft:
         self._records: MapBuilder[str, Stored | Skipped] = base.records.edit()
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
         self._listed = base.listed.edit()
+        self._deployed = base.deployed.edit()
         self._total, self._newer = base.total, base.newer
         self._unreadable: set[str] | frozenset[str] = base.unreadable
         self._contested = base.contested
@@ -582,6 +612,7 @@ class Draft:
             lift=self.lift,
             rollouts=self._rollouts,
             listed=self._listed.done(),
+            deployed=self._deployed.done(),
             summed=self._base.summed,
         )
         if self._secrets:
@@ -649,6 +680,7 @@ class Draft:
             self._changed_tenants.add(key)
         if _is_suspended_tenant(before) != _is_suspended_tenant(after):
             self._changed_tenants.add(key)
+        self._count_deployments(deployments_of(before), deployments_of(after))
         if _is_listed(after):
             self._listed.put(key, None)
         else:
@@ -691,6 +723,18 @@ class Draft:
         for name in self._claims.put_new(has, key):
             self._claim(name, key, holds=True)
 
+    def _count_deployments(self, before: frozenset[str], after: frozenset[str]) -> None:
+        """Apply the change of one catalog to `Desired.deployed`."""
+        for app_id in before ^ after:
+            old = self._deployed.get(app_id) or 0
+            new = old + 1 if app_id in after else old - 1
+            if new:
+                self._deployed.put(app_id, new)
+            else:
+                self._deployed.drop(app_id)
+            if not old or not new:
+                self._apps.add(app_id)
+
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
         """Add or remove a claim to a name that is claimed already."""
         now = self._claims.get(name)
@@ -711,6 +755,18 @@ class Draft:
     def _seniority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
+
+
+def deployments_of(record: Record | None) -> frozenset[str]:
+    """Return the other apps that a catalog sends calls to. It is empty for any other record."""
+    if not isinstance(record, App) or record.terms is None or record.terms.catalogue is None:
+        return _NO_APPS
+    models = record.terms.catalogue.models.values()
+    return frozenset(one.app_id for some in models for one in some) - {record.app_id}
+
+
+def _catalog_only_policy(app: App) -> AppPolicy:
+    return replace(app.as_internal().policy, catalog_only=True)
 
 
 def _is_suspended_tenant(record: Record | None) -> bool:

@@ -6,7 +6,7 @@ A record is strict JSON in canonical form, so that all gateways read it in the s
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from operator import lt
 from typing import Any, Final, cast
@@ -16,6 +16,7 @@ from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
 from smartgw.callers.terms import (
     LLM_GAP,
     LLM_HEAD,
+    OPEN,
     AppTerms,
     read_terms,
     write_terms,
@@ -203,6 +204,15 @@ class App:
     def belongs_to(self) -> str:
         """Its tenant, which is `default` if it names none (contract 16.16)."""
         return self.tenant or DEFAULT_TENANT
+
+    @property
+    def follows_catalogs(self) -> bool:
+        """Whether deploying the app closes it. A catalog has keys and budgets of its own."""
+        return self.terms is None or not (self.terms.public or self.terms.catalogue)
+
+    def as_internal(self) -> "App":
+        """Return the same app with the exposure `internal`."""
+        return replace(self, terms=replace(self.terms or OPEN, internal=True, public=False))
 
     @property
     def served_label(self) -> str | None:
@@ -435,6 +445,8 @@ def encode(record: Record) -> bytes:
                 members["tenant"] = record.tenant
             if record.terms is not None:
                 members |= write_terms(record.terms)
+                if members["exposure"] == "auto":
+                    del members["exposure"]  # earlier versions cannot read this value
         case Enrolment():
             members = {
                 "host_id": record.host_id,

@@ -5,6 +5,7 @@ overwritten, so one write of the head puts a change in force.
 """
 
 import base64
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -106,3 +107,14 @@ def _app_id(members: Mapping[str, Any]) -> str:
 
 def _coded(app_id: str) -> str:
     return app_id.encode().hex() or _PLATFORM_KEY
+
+
+def upstream_apps(document: bytes | None) -> dict[str, str]:
+    """Return the other apps that rules name, by the name of their upstream."""
+    if not document or b'"app"' not in document:
+        return {}
+    try:
+        upstreams = json.loads(document)["upstreams"].items()
+        return {name: str(one["app"]) for name, one in upstreams if one.get("app")}
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return {}

@@ -10,6 +10,7 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Container, Iterator
+from itertools import islice
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -37,7 +38,9 @@ from smartgw.state.durable import (
     PastWrite,
     StateUnavailable,
     authorship,
+    without_authorship,
 )
+from smartgw.state.exposure import keep_internal
 from smartgw.state.follow import BucketFollower, Lost, bucket_lost
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.managers import Inventories, created_keys, is_live
@@ -319,6 +322,8 @@ class Store:
                     disowned = True
                     await self._commit(lambda now: self._disown(now, {key: record}), _Way(), False)
                     continue
+                if await self._keep_internal({key: record}):
+                    continue
                 if alone and not claiming:
                     await self._claiming.acquire()
                     claiming = True
@@ -356,6 +361,8 @@ class Store:
             if found is None or bucket is None:
                 return None
             self._check(self._view.current() or self.desired, {key: None})
+            if await self._keep_internal({key: None}):
+                continue
             history = _history(key, found)
             if _by_tenant(key, None):
                 seen = self._follower.seen
@@ -383,6 +390,10 @@ class Store:
             change = desired.differing(plan(desired))
             change = {**self._disown(desired, change), **change}
             alone = self._check_whole(desired, change)
+            # Added after the checks, because the author need not have the right to write these.
+            if internal := keep_internal(desired, change):
+                change = {**change, **internal}
+                alone = True
             if dry_run or not change:
                 return Committed(desired.generation, desired, change)
             if len(change) > 1:
@@ -398,6 +409,18 @@ class Store:
             else:
                 self._credit("", revision)
                 return Committed(revision + desired.lift, desired, change)
+
+    async def _keep_internal(self, change: StateChange) -> bool:
+        """Mark one app as internal that a write would open. Return False if there is none."""
+
+        def plan(desired: Desired) -> StateChange:
+            return dict(islice(keep_internal(desired, change).items(), 1))
+
+        if not plan(self._view.current() or self.desired):
+            return False
+        with without_authorship():
+            await self._commit(plan, _Way(), False)
+        return True
 
     def _disown(self, desired: Desired, change: StateChange) -> StateChange:
         """Return the inventories that must forget an earlier record which a change recreates."""

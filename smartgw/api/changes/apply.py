@@ -4,7 +4,7 @@ import json
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
@@ -48,7 +48,6 @@ from smartgw.api.records import name_taken, newer_version, no_state, not_stored
 from smartgw.api.rules import advice_for, read_body
 from smartgw.api.tenant_admission import TenantExecutor
 from smartgw.api.zones import ZonesApi
-from smartgw.callers.terms import OPEN
 from smartgw.changes.history import Content, PastRecord, past_change
 from smartgw.problems.events import named
 from smartgw.state.desired import Desired, StateChange
@@ -458,10 +457,12 @@ def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> lis
 
 def _opened(committed: Committed) -> Iterator[str]:
     """Yield advice on each closed app that a change opens. Its file may just lack a member."""
+    after = cache(lambda: committed.before.after(committed.change)[0])
     for key, app in committed.change.items():
         before = committed.before.record(key)
-        was_closed = isinstance(before, App) and (before.terms or OPEN).closed
-        if was_closed and isinstance(app, App) and not (app.terms or OPEN).closed:
+        if not isinstance(before, App) or not isinstance(app, App):
+            continue
+        if committed.before.is_closed(app.app_id) and not after().is_closed(app.app_id):
             yield f"{name_of(key)}: this opens the app to everybody; see callers and exposure"
 
 

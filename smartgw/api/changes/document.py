@@ -26,7 +26,6 @@ from smartgw.api.rules import canonical
 from smartgw.api.tenants.entitlements import TenantWrite, tenant_of
 from smartgw.changes.facts import with_facts, with_later_facts
 from smartgw.changes.history import Content
-from smartgw.changes.references import upstream_apps
 from smartgw.domains.names import WILDCARD, canonical_domain
 from smartgw.domains.public_suffixes import is_public_suffix
 from smartgw.proxy import app_rules
@@ -55,6 +54,7 @@ from smartgw.state.rule_records import (
     ruled_app,
     rules_key,
     rules_part_key,
+    upstream_apps,
 )
 from smartgw.state.zone_records import ID_BYTES, head_key, origin_of_key, part_name
 from smartgw.tenants.records import Tenant, tenant_key

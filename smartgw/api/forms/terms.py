@@ -113,8 +113,10 @@ class TermsForm(Model):
         examples=[["keys", {"issuer": "https://id.example", "role": "invoker"}]],
         description="Who may call the app. One that fits is enough.",
     )
-    exposure: Literal["public", "internal"] = Field(
-        default="public", description="An internal app is served at `listen.trusted` only."
+    exposure: Literal["auto", "public", "internal"] = Field(
+        default="auto",
+        description="An internal app is served at `listen.trusted` only. `auto` is internal for "
+        "an app that a catalog deploys, and public otherwise.",
     )
     protocol: Literal["http", "v2", "llm"] = Field(
         default="http",

@@ -49,6 +49,7 @@ from smartgw_hosts.tunnel import dialled
 from tests.support.gateway import wait_until
 from tests.support.generate_docs import PARTS, exposition, renewed, tracked
 from tests.support.markdown import blocks
+from tests.support.model_quickstart import follow_model_quickstart
 from tests.support.paths import REPO
 from tests.support.servers import find_binary, free_port
 from tests.support.walkthroughs import (
@@ -495,6 +496,14 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 def test_the_tour_of_the_readme_works(demo: Demo) -> None:
     """README, docs/tour.md: each line of the tour does what its page says, as printed."""
     follow_tour(demo)
+
+
+def test_the_model_quickstart_works(demo: Demo) -> None:
+    """13.14, docs/models-quickstart.md: three commands, then only the key within its budget.
+
+    It follows the tour, which calls the same catalog without a key.
+    """
+    follow_model_quickstart(demo)
 
 
 def test_an_own_app_joins_by_one_command_as_printed(demo: Demo) -> None:

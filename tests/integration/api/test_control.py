@@ -114,6 +114,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "plain_http": False,
         "tenant": None,
         **write_terms(None),
+        "internal": False,
         "served": ["shop.smart-app.test", "www.shop.example", "xn--fa-hia.example"],
     }
     read = await call("GET", "/api/v3/apps/shop")

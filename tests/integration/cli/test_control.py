@@ -92,6 +92,44 @@ async def run(
 # ---- apps ----
 
 
+LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
+    "output": (["512"], 512),
+    "cap": (["max_completion_tokens"], "max_completion_tokens"),
+    "bytes_per_token": (["2.5"], 2.5),
+    "weights": (["cached=0.1", "output=4"], {"input": 1, "cached": 0.1, "output": 4}),
+    "model": (["org/name"], "org/name"),
+    "paths": (["POST /v1/audio/speech=500"], {"POST /v1/audio/speech": 500}),
+}
+"""For each `llm` setting, the values of its option and the JSON that they become."""
+
+
+@pytest.mark.parametrize("command", ["apps set chat --protocol llm", "models set chat m gpu=gpu"])
+async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
+    """14.10: each option sets its own field, keeps the others, and can restore the default."""
+
+    async def settings_after(*options: str) -> Any:
+        code, _, errors = await run(*command.split(), *options)
+        assert code == 0, errors
+        return json.loads((await run("apps", "show", "chat", "--json"))[1])["llm"]
+
+    defaults = await settings_after()
+    assert LLM_OPTIONS.keys() == defaults.keys(), "add the setting to smartgw/cli/llm_options.py"
+    expected = dict(defaults)
+    resets: list[str] = []
+    for name, (values, stored) in LLM_OPTIONS.items():
+        flag = f"--llm-{name.replace('_', '-')}"
+        expected[name] = stored
+        assert await settings_after(flag, *values) == expected
+        resets += [flag] if isinstance(stored, dict) else [flag, "default"]
+    assert await settings_after(*resets) == defaults
+
+
+async def test_llm_options_need_an_llm_app(run: Run) -> None:
+    code, _, errors = await run("apps", "set", "shop", "--llm-output", "5")
+    assert code == 1
+    assert "--protocol llm" in errors
+
+
 async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     """12.4: `smartgw apps` reads and writes what the platform decides."""
     assert await run("apps") == (0, "no app is registered; smartgw apps set APP\n", "")

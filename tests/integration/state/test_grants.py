@@ -205,9 +205,9 @@ async def test_a_hostname_cannot_be_added_below_another_tenants_wildcard(
 
 async def test_an_unproven_hostname_yields_to_a_later_wildcard(writes: TenantWrites) -> None:
     assert await writes.put("acme", apps(a2={"hostnames": [LOGIN]})) == OK
-    assert await writes.put(OPERATOR, apps(gpu={"hostnames": [NAMES[1]]})) == OK
+    assert await writes.put(OPERATOR, apps(site={"hostnames": [NAMES[1]]})) == OK
     await prove(writes, WILDCARD, "b1")
-    assert [writes.serving(name) for name in NAMES[:2]] == [{"b1"}, {"gpu"}]
+    assert [writes.serving(name) for name in NAMES[:2]] == [{"b1"}, {"site"}]
     assert await writes.claim("beta", WILDCARD, "b1", ClaimState.RELEASED) == OK
     assert writes.serving(LOGIN) == {"a2"}
 

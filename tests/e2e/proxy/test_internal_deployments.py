@@ -1,0 +1,154 @@
+"""An app that serves a deployment is reachable only through catalogs, on a real gateway."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.api.issuer import token
+from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.tenant_gateways import Platform, platform_of
+from tests.support.upstreams import Connection
+
+CHAT = "/v1/chat/completions"
+ACME = token(tenants=["acme"], exp=1 << 34)
+
+
+def serve(connection: Connection) -> None:
+    while True:
+        connection.request()
+        body = json.dumps({"usage": {"prompt_tokens": 1, "completion_tokens": 1}}).encode()
+        connection.reply(body, "200 OK", "Content-Type: application/json")
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with platform_of(proxy={"default_catalog": "default"}) as made:
+        yield made
+
+
+def catalog(*apps: str, **fields: Any) -> dict[str, Any]:
+    deployments = [{"id": app, "app": app} for app in apps]
+    return {"catalogue": {"models": {"m": deployments}}, **fields}
+
+
+def put(platform: Platform, path: str, body: object, bearer: str = "") -> Any:
+    """Write a record, and wait until the gateway has applied it."""
+    return platform.done("PUT", f"apps/{path}?wait=60", body, bearer)
+
+
+def status(platform: Platform, name: str, path: str = CHAT, method: str = "POST") -> int:
+    hostname = name if "." in name else f"{name}.{BASE_DOMAIN}"
+    return platform.gateway.ask(hostname, path, method, body=b'{"model": "m"}').status
+
+
+def bypasses(platform: Platform) -> dict[str, str]:
+    problems = platform.done("GET", "problems")["problems"]
+    found = (one for one in problems if one["id"] == "catalog_bypassed" and not one["resolved_at"])
+    return {one["subject"]["name"]: one["message"] for one in found}
+
+
+def test_a_deployed_app_is_closed_until_it_is_opened(platform: Platform) -> None:
+    """13.14: its label, its hostnames and other apps' routes; `status` reports each opening."""
+    platform.cluster.host(serve, "gpu")
+    record = {"hostnames": ["gpu.example"]}
+    put(platform, "gpu", record)
+    put(platform, "front", {})
+    put(
+        platform,
+        "front/rules",
+        {"routes": [{"name": "all", "to": "gpu"}], "upstreams": {"gpu": {"app": "gpu"}}},
+    )
+
+    def ways() -> list[int]:
+        return [status(platform, name) for name in ("gpu", "gpu.example", "front")]
+
+    assert ways() == [200, 200, 200]
+    put(platform, "shop", catalog("gpu"))
+    assert ways() == [404, 404, 502]
+    assert status(platform, "shop") == 200
+    # Rewriting the record without an exposure does not open the app.
+    shown = put(platform, "gpu", record | {"limit": 500})
+    assert (shown["exposure"], shown["internal"]) == ("auto", True)
+    assert ways() == [404, 404, 502]
+
+    put(platform, "gpu", record | {"exposure": "public"})
+    assert ways() == [200, 200, 200]
+    wait_until(lambda: bypasses(platform).keys() == {"gpu", "front"})
+    assert 'catalog "shop"' in bypasses(platform)["gpu"]
+    put(platform, "gpu", record | {"exposure": "internal"})
+    assert ways() == [404, 404, 502]
+    wait_until(lambda: not bypasses(platform))
+
+
+@pytest.mark.parametrize("how", ["put", "delete", "change"])
+def test_an_unregistered_app_is_closed_before_and_after(platform: Platform, how: str) -> None:
+    """13.14: before its host starts, and after its last deployment is removed."""
+    app = f"early-{how}"
+    name = f"catalog-{how}"
+    put(platform, name, catalog(app))
+    platform.cluster.host(serve, app)
+    wait_until(lambda: status(platform, name) == 200)
+    assert status(platform, app) == 404
+    if how == "put":
+        put(platform, name, catalog())
+    elif how == "delete":
+        platform.done("DELETE", f"apps/{name}?wait=60")
+    else:
+        platform.done("POST", "changes?wait=60", {"apps": {name: catalog()}})
+    assert status(platform, app) == 404
+    assert platform.done("GET", f"apps/{app}")["exposure"] == "internal"
+
+
+def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) -> None:
+    """13.14, 16.16: naming an app is rejected, and dropping a granted deployment opens nothing."""
+    platform.done("PUT", "tenants/acme", {})
+    for app in ("unregistered", "rival", "shared"):
+        platform.cluster.host(serve, app)
+    put(platform, "rival", {"tenant": "beta"})
+    for app in ("unregistered", "rival"):
+        assert platform.call("PUT", "apps/acme", catalog(app), ACME).status == 404
+        assert status(platform, app) == 200
+
+    def drop_by_change() -> None:
+        platform.done("POST", "changes?wait=60", {"apps": {"acme": catalog()}}, ACME)
+
+    for drop in (lambda: put(platform, "acme", catalog(), ACME), drop_by_change):
+        put(platform, "acme", catalog("shared", tenant="acme"))
+        put(platform, "shared", {})
+        drop()
+        assert status(platform, "shared") == 404
+
+
+def test_a_catalog_passes_on_only_inference_operations(platform: Platform) -> None:
+    """14.10: Ollama's management API is out of reach, however its path is spelled."""
+    host = platform.cluster.host(serve, "ollama")
+    put(platform, "local", catalog("ollama"))
+    assert status(platform, "local") == 200
+    for method, path in (
+        ("DELETE", "/api/delete"),
+        ("POST", "/api/pull"),
+        ("POST", "/api/generate"),
+        ("DELETE", "/v1/models/m"),
+        ("DELETE", "/v1/responses/..%2F..%2Fapi%2Fdelete"),
+        ("DELETE", "/v1/responses/../../api/delete"),
+        ("POST", f"{CHAT}/../../../api/copy"),
+    ):
+        assert status(platform, "local", path, method) in (400, 404), path
+    assert len([one for one in host.upstream.requests if one.body]) == 1
+
+
+def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:
+    """13.14: only below /v1/, not for unknown names, and with the catalog's own access rules."""
+
+    def listing(authority: str, path: str = "/v1/models") -> int:
+        return platform.gateway.ask(authority, path).status
+
+    put(platform, "default", catalog())
+    assert [listing(name) for name in ("127.0.0.1:80", "[::1]", "localhost")] == [200] * 3
+    assert (listing("rebound.example"), listing("127.0.0.1", "/")) == (404, 404)
+    put(platform, "default", catalog(callers=["keys"]))
+    assert listing("127.0.0.1") == 401
+    put(platform, "default", catalog(exposure="internal"))
+    assert listing("127.0.0.1") == 404

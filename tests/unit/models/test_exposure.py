@@ -1,0 +1,89 @@
+"""Which apps a catalog closes, and which ways around it are reported (contract 13.14)."""
+
+from typing import Any
+
+import pytest
+
+from smartgw.apart.portion import Portion
+from smartgw.callers.terms import read_terms
+from smartgw.routing.table import AppUpdate, RoutingTable
+from smartgw.state.catalog_bypass import find_bypasses
+from smartgw.state.desired import Desired
+from smartgw.state.exposure import keep_internal
+from smartgw.state.records import App, app_key, decode, encode
+
+
+def app(app_id: str, *deployed: str, tenant: str | None = None, **terms: Any) -> App:
+    if deployed:
+        terms["catalogue"] = {"models": {"m": [{"id": one, "app": one} for one in deployed]}}
+    return App(app_id, tenant=tenant, terms=read_terms(terms))
+
+
+def state(*apps: App) -> Desired:
+    return Desired().after({app_key(one.app_id): one for one in apps})[0]
+
+
+def test_a_catalog_closes_neither_itself_nor_another_catalog() -> None:
+    desired = state(app("one", "one", "two"), app("two", "gpu"))
+    assert [desired.is_internal(name) for name in ("one", "two", "gpu")] == [False, False, True]
+
+
+def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
+    desired = state(app("one", "gpu", "open"), app("two", "gpu"), app("open", exposure="public"))
+    assert keep_internal(desired, {app_key("one"): None}) == {}
+    both = dict.fromkeys(map(app_key, ("one", "two")))
+    assert keep_internal(desired, both) == {app_key("gpu"): app("gpu", exposure="internal")}
+
+
+def test_a_deployment_does_not_register_an_app() -> None:
+    """3.3: where only registered apps are served, naming one in a catalog is not enough."""
+    desired = state(app("one", "gpu"))
+    assert "gpu" in desired.whole().apps
+    update = desired.update("gpu")
+    assert isinstance(update, AppUpdate)
+    table = RoutingTable(("apps.example",), (), announced=False)
+    table.declare(("gpu",), complete=True)
+    table.register([update], ())
+    assert table.publish().app("gpu") is None
+    snapshot = table.admit()
+    assert snapshot.lookup(b"gpu.apps.example") is None
+    assert snapshot.lookup_inside(b"gpu.apps.example") is not None
+
+
+@pytest.mark.parametrize("exposure", ["auto", "public", "internal"])
+def test_the_exposure_is_stored(exposure: str) -> None:
+    record = app("gpu", exposure=exposure, protocol="llm")
+    assert decode(app_key("gpu"), encode(record)) == record
+
+
+def test_a_remote_gateway_closes_an_app_whose_catalog_it_cannot_see() -> None:
+    desired = state(app("gpu", tenant="acme"))
+    portion = Portion("c1", ["acme"])
+    portion.follow(desired)
+    portion.follow(desired.after({app_key("one"): app("one", "gpu")})[0])
+    sent = decode(app_key("gpu"), portion.values[app_key("gpu")])
+    assert sent == app("gpu", tenant="acme", exposure="internal")
+
+
+@pytest.mark.parametrize(
+    ("other", "how"),
+    [
+        (app("gpu"), None),
+        (app("gpu", exposure="public"), "is public and requires no key"),
+        (app("gpu", exposure="public", protocol="llm"), "is public and requires no key"),
+        (app("gpu", exposure="public", callers=["keys"]), "is public and has no token budgets"),
+        (app("gpu", exposure="public", callers=["keys"], protocol="llm"), None),
+        (app("free", "gpu"), 'also deploys "gpu" and requires no key'),
+        (app("free", "gpu", exposure="internal"), None),
+        (app("paid", "gpu", callers=["keys"]), None),
+    ],
+)
+def test_ways_around_a_catalog(other: App, how: str | None) -> None:
+    found = find_bypasses(state(app("one", "gpu", callers=["keys"]), other))
+    assert [fault.facts["how"] for fault in found] == ([how] if how else [])
+
+
+def test_a_warning_does_not_name_the_catalog_of_another_tenant() -> None:
+    desired = state(app("secret", "gpu", callers=["keys"]), app("free", "gpu", tenant="acme"))
+    (fault,) = find_bypasses(desired)
+    assert "secret" not in str(fault.facts)
