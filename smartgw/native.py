@@ -59,7 +59,7 @@ MODULES = (
     "smartgw.proxy.load_balancer",
     "smartgw.transport.client_address",
     "smartgw.telemetry.counters",
-    "smartgw.telemetry.histogram",
+    "smartgw.problems.histogram",
     "smartgw.transport.downstream.http1_server",
     "smartgw.transport.downstream.listener",
     "smartgw.transport.http2_fields",

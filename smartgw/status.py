@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.problems.app_counts import AppTotals, CallLabels
+from smartgw.problems.histogram import Histogram
 from smartgw.telemetry.counters import Counters
-from smartgw.telemetry.histogram import Histogram
 from smartgw.telemetry.metrics import Family, Labels, by_label, counter, gauge
 from smartgw.telemetry.outcomes import totals
 

@@ -233,7 +233,7 @@ class ProblemWatch:
         await end(*self._tasks)
         await self.queries.stop()
         traffic = self._gateway.take_traffic()
-        self.usage.add(traffic.calls, traffic.tenants)
+        self._record_usage(traffic)
         await self.usage.stop()
         if self._tasks:
             self.report_now(leaving=True)
@@ -404,7 +404,7 @@ class ProblemWatch:
         self.traffic.add(traffic, now, (sum(classes), classes[5]))
         self._regressions.add(traffic, self._gateway.settings.base_domains, now)
         self.apps.add(traffic, self._is_registered)
-        self.usage.add(traffic.calls, traffic.tenants)
+        self._record_usage(traffic)
         await self._follow_clusters()
         faults = await self._search(now)
         for _ in self.traffic.remember():
@@ -429,6 +429,14 @@ class ProblemWatch:
             interval = REPORT_SECONDS if self._bus is None else HEARTBEAT_SECONDS
             self._due = now + (interval if not self._bus or self._bus.connected else 0)
             self.report_now()
+
+    def _record_usage(self, traffic: TrafficCounts) -> None:
+        # Workers name the tenant only when there are several, but each row needs its owner.
+        tenants = {
+            app_id: traffic.tenants.get(app_id) or self._tenant_of(app_id)
+            for app_id, *_ in traffic.calls
+        }
+        self.usage.add(traffic.calls, tenants)
 
     def _tenant_of(self, app_id: str) -> str:
         desired = self._gateway.desired

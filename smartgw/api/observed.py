@@ -31,6 +31,7 @@ from smartgw.routing.clusters import Mode
 from smartgw.state.desired import Desired
 from smartgw.status import app_families, call_families
 from smartgw.telemetry import metrics
+from smartgw.telemetry.gen_ai import gen_ai_families
 from smartgw.telemetry.metrics import Family
 from smartgw_hosts.ownership.clusters import PATH, ClusterList
 from smartgw_hosts.protocol.ids import check_app_id
@@ -156,7 +157,11 @@ class Observed:
 
     async def _app_metrics(self, call: Call) -> web.Response:
         apps, lines = self._gateway.watch.apps, []
-        families = chain(app_families(apps.read()), call_families(*apps.read_calls()))
+        families = chain(
+            app_families(apps.read()),
+            call_families(*apps.read_calls()),
+            gen_ai_families(apps.models.series),
+        )
         for number, line in enumerate(metrics.lines(families), 1):
             lines.append(f"{line}\n")
             if number % LINES_AT_ONCE == 0:

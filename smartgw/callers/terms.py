@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw.models.catalogue import Catalogue, read_catalogue, write_catalogue
+from smartgw.models.prices import ModelPrice, read_prices, write_prices
 
 MAX_CALLERS: Final = 100
 MAX_TEXT: Final = 256
@@ -88,6 +89,7 @@ class LlmTerms:
         bytes_per_token: in thousandths.
         model: the model that the host is asked for in place of the client's, or None.
         paths: units of a call by method and path, for paths that no format has.
+        prices: token prices for usage reports, sorted by model.
     """
 
     output: int = 4_096
@@ -96,6 +98,7 @@ class LlmTerms:
     weights: TokenWeights = TokenWeights()
     model: str | None = None
     paths: tuple[tuple[str, int], ...] = ()
+    prices: tuple[ModelPrice, ...] = ()
 
 
 LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)
@@ -278,7 +281,7 @@ def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
 
 def read_llm(value: object) -> LlmTerms:
     """Return the terms of an app of models. A missing member has its default."""
-    names = ("output", "cap", "bytes_per_token", "weights", "model", "paths")
+    names = ("output", "cap", "bytes_per_token", "weights", "model", "paths", "prices")
     members = _object("llm", value, names)
     paths, model = members.get("paths", {}), members.get("model")
     cap, rate = members.get("cap", "max_tokens"), _decimal(members.get("bytes_per_token", 2))
@@ -299,6 +302,7 @@ def read_llm(value: object) -> LlmTerms:
         read_weights(members.get("weights", {})),
         None if model is None else _text("llm", model),
         tuple(sorted((named, _whole("llm", units, UNITS)) for named, units in paths.items())),
+        prices=read_prices(members.get("prices", {})),
     )
 
 
@@ -322,6 +326,8 @@ def _llm_members(llm: LlmTerms) -> dict[str, object]:
         },
         "model": llm.model,
         "paths": dict(llm.paths),
+        # Omitted when empty, so that gateways of earlier versions can still read the record.
+        **({"prices": write_prices(llm.prices)} if llm.prices else {}),
     }
 
 

@@ -212,13 +212,17 @@ def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer 
     if caller.role is Role.SERVICE:
         return CallerRefusal(Reason.UNAUTHORIZED)  # one for our API is nobody's here
     if caller.role is Role.SESSION:
-        if not (terms.sessions or optional):
-            return WRONG_KIND
-        return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
+        return identity_of(caller) if terms.sessions or optional else WRONG_KIND
     rule = rule_for(terms.issuers, caller.issuer, caller.subject, caller.roles)
     if rule is None and not optional:
         return NO_ROLE if terms.issuers else WRONG_KIND
-    role = "" if rule is None else rule.role
+    return identity_of(caller, role="" if rule is None else rule.role)
+
+
+def identity_of(caller: Caller, role: str = "") -> Consumer:
+    """Return whom a verified caller or session token identifies. This grants no access."""
+    if caller.role is Role.SESSION:
+        return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
     return Consumer(ConsumerKind.TOKEN, caller.subject, caller.issuer, role, caller.roles)
 
 

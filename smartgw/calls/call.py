@@ -13,6 +13,7 @@ from smartgw.calls.operations import CallFormat
 from smartgw.calls.plan import CallPlan
 from smartgw.calls.stored_call import StoredCall
 from smartgw.calls.usage import Settled, UsageReader, settle
+from smartgw.problems.model_counts import CallReport
 
 _NO_WEIGHTS: Final = TokenWeights()
 _NO_BUDGETS: Final = UnitBudgets()
@@ -48,6 +49,8 @@ class MeteredCall:
         cache_salt: the salt for the body, or empty.
         whole: the answer is complete.
         settled: what it cost in the end.
+        model: the `model` field of the body as the client sent it, or empty.
+        report: what usage reports and metrics count. Set when a call of an `llm` app ends.
     """
 
     __slots__ = (
@@ -56,6 +59,7 @@ class MeteredCall:
         *("corrections", "refits", "refusal", "renamed"),
         *("cache_salt", "model_list"),
         *("fallback", "llm"),
+        *("model", "report"),
     )
 
     def __init__(
@@ -85,6 +89,8 @@ class MeteredCall:
         self.model_list: ModelListFilter | None = None
         self.cache_salt = ""
         self.settled: Settled | None = None
+        self.model = ""
+        self.report: CallReport | None = None
 
     @property
     def reserved(self) -> int | None:

@@ -1,6 +1,7 @@
 """Estimates the output tokens that have passed, for answers without usage (contract 14.16)."""
 
 import re
+import time
 from typing import Final
 
 from smartgw.calls.operations import EventStyle
@@ -33,13 +34,20 @@ class OutputCounter:
     Attributes:
         pieces: the nonempty strings of generated text. Each is at least one token.
         tokens: the estimated number of tokens in them.
+        first_token_at: `time.monotonic()` when a stream's first generated text arrived, or None.
     """
 
-    __slots__ = ("_buffer", "_last_name", "_last_text", "_pattern", "pieces", "tokens")
+    __slots__ = (
+        *("_awaits_text", "_buffer", "_last_name", "_last_text", "_pattern", "_tail"),
+        *("first_token_at", "pieces", "tokens"),
+    )
 
     def __init__(self, style: EventStyle, *, streamed: bool) -> None:
         self.pieces = 0
         self.tokens = 0
+        self.first_token_at: float | None = None
+        self._awaits_text = streamed
+        self._tail = b""
         self._pattern = _DELTA if streamed and style is EventStyle.RESPONSES else _TEXT
         self._buffer = bytearray()
         self._last_name = b""
@@ -47,6 +55,8 @@ class OutputCounter:
 
     def feed(self, payload: bytes) -> None:
         """Take the next part of the answer."""
+        if self._awaits_text:
+            self._find_first_token(payload)
         self._buffer.extend(payload)
         if len(self._buffer) >= _BATCH:
             self._scan(final=False)
@@ -54,6 +64,16 @@ class OutputCounter:
     def flush(self) -> None:
         """Count everything that has passed."""
         self._scan(final=True)
+
+    def _find_first_token(self, payload: bytes) -> None:
+        # Servers send the role, pings and other events without text before the prompt is processed.
+        data = self._tail + payload
+        self._tail = data[-_MAX_KEY:]
+        for match in self._pattern.finditer(data):
+            if match[2]:
+                self.first_token_at = time.monotonic()
+                self._awaits_text = False
+                return
 
     def _scan(self, *, final: bool) -> None:
         data = bytes(self._buffer)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from smartgw.cli import CommandError
 from smartgw.cli.parser import argument, checked
+from smartgw.cli.prices import prices_by_model
 
 _DEFAULT: Final = "default"
 
@@ -49,6 +50,9 @@ _OPTIONS: Final = {
     "model": _Option("NAME", str, "model name to send to the hosts instead of the client's"),
     "paths": _Option(
         "OPERATION=UNITS", None, "more operations with a fixed price: 'POST /v1/audio/speech=500'"
+    ),
+    "prices": _Option(
+        "MODEL:KIND=AMOUNT", None, "prices per million tokens: llama:input=0.15 llama:output=0.6"
     ),
 }
 
@@ -91,6 +95,8 @@ def llm_changes(args: argparse.Namespace, app: Mapping[str, Any]) -> dict[str, A
     for name, value in given.items():
         if value in (_DEFAULT, []):
             llm.pop(name, None)
+        elif name == "prices":
+            llm[name] = prices_by_model(value)
         else:
             llm[name] = dict(value) if isinstance(value, list) else value
     return {"llm": llm}

@@ -22,6 +22,7 @@ from smartgw.cli.endpoint import (
 from smartgw.cli.layout import listing, tell
 from smartgw.cli.llm_options import LLM_ARGUMENTS, llm_changes
 from smartgw.cli.parser import argument, checked
+from smartgw.cli.prices import PRICE, with_price
 from smartgw.models.catalogue import ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 
@@ -44,6 +45,7 @@ examples:
   smartgw models set acme llama-3 gpu=llama spare=provider,priority=1,model=llama-3-70b
   smartgw models set acme llama-3 --fallback-on 500,502
   smartgw models set acme llama-3 --default yes
+  smartgw models set acme llama-3 --price input=0.15 output=0.60
   smartgw models remove acme llama-3
 """
 ARGUMENTS = GATEWAY
@@ -76,7 +78,11 @@ def run(args: argparse.Namespace) -> int:
             fallback_on[args.model] = args.fallback_on
         if args.default is not None:
             catalogue["default"] = args.model if args.default == "yes" else None
-        return {"catalogue": catalogue, **_settings(args, app)}
+        settings = _settings(args, app)
+        if args.price is not None:
+            llm = settings.get("llm", app.get("llm"))
+            settings["llm"] = with_price(llm, args.model, args.price)
+        return {"catalogue": catalogue, **settings}
 
     app = done(change(gateways, args.app, changed), (200, 201))
     found = app["catalogue"]["models"].get(args.model)
@@ -226,6 +232,7 @@ ACTIONS = {
         CALLERS,
         BUDGET,
         *LLM_ARGUMENTS,
+        PRICE,
     ),
     "remove": action("forget a model", _APP, _MODEL),
 }

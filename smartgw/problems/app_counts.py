@@ -8,6 +8,7 @@ from typing import Final
 
 from smartgw.problems.counts import ANONYMOUS, UNKNOWN, HostCounts, TrafficCounts
 from smartgw.problems.counts import OTHER as OTHER
+from smartgw.problems.model_counts import ModelCounts
 from smartgw.table_quota import TableQuota
 
 MAX_APPS: Final = 1000
@@ -34,7 +35,11 @@ class AppTotals:
 
 
 class AppCounts:
-    """The counts of each tenant's first registered apps. They begin when they are first read."""
+    """The counts of each tenant's first registered apps. They begin when they are first read.
+
+    Attributes:
+        models: the metrics of model calls, which count from the start.
+    """
 
     def __init__(self, tenant_of: Callable[[str], str] = lambda _: "") -> None:
         """`tenant_of` returns the tenant of an app."""
@@ -42,6 +47,7 @@ class AppCounts:
         self._app_quota = TableQuota(MAX_APPS, _GUARANTEED)
         self._pair_quota = TableQuota(MAX_PAIRS, _GUARANTEED)
         self._upstream_quota = TableQuota(MAX_UPSTREAMS, _GUARANTEED)
+        self.models = ModelCounts(tenant_of)
         self._wanted = False
         self._apps = {OTHER: AppTotals()}
         # With the tenant whose quota each one counts against.
@@ -60,6 +66,7 @@ class AppCounts:
 
     def add(self, counts: TrafficCounts, is_registered: Callable[[str], bool]) -> None:
         """Add the counts of a period."""
+        self.models.add(counts.models, is_registered)
         if not self._wanted:
             return
         for app_id in [*self._apps]:
@@ -86,7 +93,7 @@ class AppCounts:
             if app_id in self._apps:
                 # Those of other apps could be any number.
                 self._count_upstream(self._apps[app_id], (route, upstream), count)
-        for (app_id, caller, status, _), numbers in counts.calls.items():
+        for (app_id, caller, status, _, _), numbers in counts.calls.items():
             labels = (*self._pair(app_id, caller, is_registered), status)
             self._calls[labels] += numbers[0]
             self._units[labels] += numbers[1]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from zlib import crc32
 
+from smartgw.problems.model_counts import ModelHistograms, ModelLabels
 from smartgw.problems.requests import WrongRequest
 from smartgw.table_quota import TableQuota
 
@@ -19,8 +20,8 @@ UNKNOWN: Final = "(unknown)"
 OTHER: Final = "(other)"
 """Stand for callers without a credential, with a wrong one, and for those without a row of their
 own."""
-CallKey = tuple[str, str, int, bool]
-"""App id, caller, status, and whether the gateway refused the request for the caller's sake."""
+CallKey = tuple[str, str, int, bool, str]
+"""App id, caller, status, whether the gateway rejected the request with a 4xx, and model."""
 SideKey = tuple[str, int, bool]
 """Id and step of a rollout, and whether a request had its new rules."""
 
@@ -75,8 +76,9 @@ class TrafficCounts:
         refused: requests over the rate limit, by app id and client.
         unanswered: requests that a host received but did not respond to, by app id and host id.
         upstreams: requests by app id, route and upstream, if the app's rules chose these.
-        calls: requests, units, and tokens of input, cached input and output, by `CallKey`. Only of
-            apps whose records speak of callers or costs.
+        calls: requests, units, input, cached input and output tokens, calls with an estimated cost,
+            and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
+        models: the histograms of model calls.
         wrong: the last requests that went wrong. `add` leaves them out.
         sections: by app id, the `section_bit` of some served requests.
         sides: the requests for apps in rollouts, and those that went wrong, by `SideKey`.
@@ -91,6 +93,7 @@ class TrafficCounts:
     unanswered: dict[tuple[str, str], int] = field(default_factory=dict)
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
+    models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
     wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
     sections: dict[str, int] = field(default_factory=dict)
     sides: dict[SideKey, list[int]] = field(default_factory=dict)
@@ -140,14 +143,24 @@ class TrafficCounts:
         """Add numbers of `calls`."""
         known = self.calls.get(key)
         if known is None:
-            app_id, _, status, refused = key
+            app_id, _, status, refused, model = key
             if not self._take_row("calls", app_id):
                 # Usage is billed, so it stays with its app. Keeping only the class of the status
                 # limits these rows to a few per app.
-                key = (app_id, OTHER, status // 100 * 100, refused)
+                key = (app_id, OTHER, status // 100 * 100, refused, model)
+                if model and key not in self.calls and not self._take_row("call_models", app_id):
+                    key = (app_id, OTHER, key[2], refused, OTHER)
             known = self.calls.setdefault(key, [0] * len(numbers))
         for place, number in enumerate(numbers):
             known[place] += number
+
+    def model_histograms(self, labels: ModelLabels) -> ModelHistograms:
+        """Return the histograms in which to count calls with these labels."""
+        if labels not in self.models and not self._take_row("models", labels.app_id):
+            labels = labels.overflow()
+        if labels not in self.models:
+            self.models[labels] = ModelHistograms()
+        return self.models[labels]
 
     def side(self, key: SideKey, requests: int, wrong: int) -> None:
         """Add numbers of `sides`."""
@@ -165,6 +178,8 @@ class TrafficCounts:
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
             self.call(call, numbers)
+        for labels, histograms in other.models.items():
+            self.model_histograms(labels).add(histograms)
         for side, numbers in other.sides.items():
             self.side(side, numbers[0], numbers[1])
         for app_id, sections in other.sections.items():

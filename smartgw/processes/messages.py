@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 from smartgw.callers.terms import AppTerms, IssuerRule, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.problems.counts import HostCounts, TrafficCounts
+from smartgw.problems.histogram import Histogram
 from smartgw.routing.policy import AppPolicy, Sticky
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate, PlatformUpdate
 from smartgw.state.desired import Desired
-from smartgw.telemetry.histogram import Histogram
 from smartgw_hosts.protocol import messages as host_messages
 
 PART_BYTES = 16_384

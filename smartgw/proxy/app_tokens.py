@@ -20,6 +20,7 @@ from smartgw.callers.tokens import (
     Role,
     claimed,
     consumer_of,
+    identity_of,
     judge,
     refused,
 )
@@ -167,6 +168,9 @@ class AppTokens:
             consumer = consumer_of(verdict.caller, terms, optional=optional)
             verdict.terms, verdict.optional, verdict.consumer = terms, optional, consumer
         if isinstance(consumer, CallerRefusal):
+            if consumer.reason is Reason.NOT_ALLOWED:
+                # As with a valid key, the access log and usage reports name who was rejected.
+                exchange.consumer = identity_of(verdict.caller)
             return consumer
         exchange.consumer = consumer
         exchange.credential = verdict.credential

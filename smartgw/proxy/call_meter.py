@@ -5,6 +5,7 @@ hosts it took.
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
@@ -34,6 +35,7 @@ from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, counted, quoted_names
 from smartgw.models.catalogue import Catalogue
 from smartgw.plugins.body import too_large
+from smartgw.proxy.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.proxy.catalogues import Catalogues, content_type
 from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
 from smartgw.proxy.provider_headers import (
@@ -82,6 +84,7 @@ class CallMeter:
         self._go_on = go_on
         self._room = BodyRoom(settings.limits.held_bytes)
         self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
+        self._model_names = ClientModelNames()
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
@@ -273,6 +276,7 @@ class CallMeter:
         try:
             if body.size or call.format is not None:
                 body.finish()
+                call.model = model_in_body(body)
             if call.stored is not None and not call.stored.in_path:
                 reason = self._responses.resolve(exchange, call.stored, body)
                 if reason is not None:
@@ -484,6 +488,10 @@ class CallMeter:
         change = call.settle(exchange.status)
         if change and call.taken and call.charged is not None:
             self._meter.settle(call.charged.budgets, change, call.taken)
+        if call.terms.llm is not None:
+            call.report = report_call(
+                exchange, call, self._model_names, now=time.monotonic(), wall=time.time()
+            )
 
     def _release(self, exchange: Exchange, call: MeteredCall) -> None:
         """Forget the body of a call."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from smartgw.callers.credentials import masked
 from smartgw.errors import Reason
 from smartgw.problems.counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
+from smartgw.problems.model_counts import CallReport, labels_of
 from smartgw.problems.requests import MAX_PATH, SLOW, WrongRequest
 from smartgw.telemetry.outcomes import outcome_of
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
@@ -53,6 +54,7 @@ Entry = tuple[
     CallCost | None,  # None where the app's record says nothing of callers and costs
     str,  # `Exchange.tenant`, which is counted but not logged
     str,  # why a login service failed, for `explain` and `status`; else empty
+    CallReport | None,  # for calls of `llm` apps; counted but not logged
 ]
 _Text = str | None
 _Ending = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
@@ -73,6 +75,7 @@ _UPSTREAM: Final = 20
 _COST: Final = 21
 _TENANT: Final = 22
 _CAUSE: Final = 23
+_REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _SECTION_SAMPLES: Final = 8
@@ -156,6 +159,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         _cost_of(exchange) if known else None,
         exchange.tenant,
         _login_failure(exchange) if exchange.status >= 500 else "",
+        None if exchange.call is None else exchange.call.report,
     )
 
 
@@ -246,8 +250,17 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
     if caller is None:
         caller = UNKNOWN if reason in _UNKNOWN else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
+    app_id = entry[_APP] or ""
     numbers = [1, units or 0, prompt or 0, cached or 0, output or 0]
-    into.call((entry[_APP] or "", caller, status, refused), numbers)
+    report = entry[_REPORT]
+    if report is None:
+        into.call((app_id, caller, status, refused, ""), [*numbers, 0, 0])
+        return
+    numbers += [int(report.estimated), report.cost]
+    into.call((app_id, caller, status, refused, report.model), numbers)
+    if report.operation:
+        histograms = into.model_histograms(labels_of(app_id, report))
+        histograms.observe(report, entry[_DURATION], prompt, output)
 
 
 def wrong_request(kind: str, entry: Entry) -> WrongRequest:
@@ -321,6 +334,7 @@ class Formatter:
             route,
             upstream,
             cost,
+            _,
             _,
             _,
         ) = entry

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason
+from smartgw.problems.histogram import Histogram
 from smartgw.routing.forward_tokens import TokenFault, TokenKind
 from smartgw.routing.tunnels import TunnelEnd
-from smartgw.telemetry.histogram import Histogram
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.tunnel.opening import OpeningFault
 
@@ -203,8 +203,7 @@ def add(total: Counters, part: Mapping[str, Any], *, ended: bool = False) -> Non
 
 def _sum(into: Any, value: Any) -> Any:
     if isinstance(into, Histogram):
-        into.counts = _sum(into.counts, value.counts)
-        into.total += value.total
+        into.add(value)
         return into
     if isinstance(into, dict):
         return {key: count + value[key] for key, count in into.items()}

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.problems.counts import OTHER, CallKey
 from smartgw.table_quota import TableQuota
@@ -17,13 +17,34 @@ MAX_DAYS: Final = 31
 """Days in memory, without a state that they are written to. The oldest one goes first."""
 MAX_DOCUMENT: Final = 50_000
 """Bytes. A bus takes messages of 64 KiB."""
-Pair = tuple[str, str]
-"""App id and caller."""
+_BASIC_NUMBERS: Final = 6
+"""The numbers in a document's `rows`. Later additions are in its `details`."""
+
+
+class UsageKey(NamedTuple):
+    """Identifies a row of a day.
+
+    Attributes:
+        tenant: the app's tenant when the call was made, so that a later owner of the app id does
+            not see the row. Empty if it is not known; then only the platform sees the row.
+        model: empty for requests without a model.
+    """
+
+    app_id: str
+    caller: str
+    model: str = ""
+    tenant: str = ""
 
 
 @dataclass(slots=True)
 class UsageSums:
-    """What a caller has had of an app. `cached` is a part of `input`."""
+    """The sums of one row.
+
+    Attributes:
+        cached: a part of `input`.
+        estimated: calls whose host reported no usage, so that their cost is an estimate.
+        cost: in 1/`COST_SCALE` of the currency unit.
+    """
 
     calls: int = 0
     refusals: int = 0
@@ -31,38 +52,58 @@ class UsageSums:
     input: int = 0
     cached: int = 0
     output: int = 0
+    estimated: int = 0
+    cost: int = 0
 
     def add(self, numbers: Iterable[int]) -> None:
         """Add numbers in the order of the attributes."""
-        for name, number in zip(_NAMES, numbers, strict=True):
+        for name, number in zip(NUMBERS, numbers, strict=True):
             setattr(self, name, getattr(self, name) + number)
 
     @property
     def numbers(self) -> list[int]:
         """The numbers in the order of the attributes."""
-        return [getattr(self, name) for name in _NAMES]
+        return [getattr(self, name) for name in NUMBERS]
 
 
-_NAMES: Final = tuple(each.name for each in fields(UsageSums))
+NUMBERS: Final = tuple(each.name for each in fields(UsageSums))
 
 
 class _Day:
     """The rows of one day, shared among tenants."""
 
     def __init__(self) -> None:
-        self.rows: dict[Pair, UsageSums] = {}
+        self.rows: dict[UsageKey, UsageSums] = {}
+        self._pairs: set[UsageKey] = set()
         self._callers = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
         self._apps = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
+        self._models = TableQuota(2 * MAX_ROWS, 2 * _GUARANTEED_ROWS)
 
-    def row(self, tenant: str, app_id: str, caller: str) -> UsageSums:
-        """Return a caller's row or, beyond the quotas, that of its app or its tenant."""
-        for pair, quota in (((app_id, caller), self._callers), ((app_id, OTHER), self._apps)):
-            if pair not in self.rows and quota.available(tenant):
+    def row(self, key: UsageKey) -> UsageSums:
+        """Return the row of a key or, beyond the quotas, a row with `(other)` in some fields.
+
+        Models have their own quota, so that many model names never cost a caller its row.
+        """
+        if key not in self.rows:
+            key = self._pair(key)._replace(model=key.model)
+        if key not in self.rows and key.model not in ("", OTHER):
+            if self._models.available(key.tenant):
+                self._models.add(key.tenant)
+            else:
+                key = key._replace(model=OTHER)
+        return self.rows.setdefault(key, UsageSums())
+
+    def _pair(self, key: UsageKey) -> UsageKey:
+        """Return the app and caller to count under: the real ones if the quotas allow it."""
+        tenant = key.tenant
+        for caller, quota in ((key.caller, self._callers), (OTHER, self._apps)):
+            pair = UsageKey(key.app_id, caller, tenant=tenant)
+            if pair not in self._pairs and quota.available(tenant):
                 quota.add(tenant)
-                self.rows[pair] = UsageSums()
-            if pair in self.rows:
-                return self.rows[pair]
-        return self.rows.setdefault((OTHER, f"(tenant {tenant})" if tenant else OTHER), UsageSums())
+                self._pairs.add(pair)
+            if pair in self._pairs:
+                return pair
+        return UsageKey(OTHER, f"(tenant {tenant})" if tenant else OTHER, tenant=tenant)
 
 
 class UsageBook:
@@ -90,30 +131,36 @@ class UsageBook:
             del self._days[oldest]
             self.changed.discard(oldest)
         rows = self._days.setdefault(day, _Day())
-        for (app_id, caller, _, refused), numbers in calls.items():
+        for (app_id, caller, _, refused, model), numbers in calls.items():
             tenant = tenants.get(app_id, "") if tenants else ""
             requests, *others = numbers
             counts = (0, requests) if refused else (requests, 0)
-            rows.row(tenant, app_id, caller).add((*counts, *others))
+            rows.row(UsageKey(app_id, caller, model, tenant)).add((*counts, *others))
         self.changed.add(day)
 
-    def rows(self, day: str) -> Mapping[Pair, UsageSums]:
+    def rows(self, day: str) -> Mapping[UsageKey, UsageSums]:
         """Return the sums of a day."""
         return self._days[day].rows if day in self._days else {}
 
     def documents(self, day: str) -> list[bytes]:
         """Return the sums of a day as JSON, in documents of limited size."""
-        made: list[bytes] = []
+        documents: list[bytes] = []
         rows: list[str] = []
+        details: list[str] = []
         size = 0
-        for (app_id, caller), sums in self.rows(day).items():
-            row = json.dumps([app_id, caller, *sums.numbers], separators=(",", ":"))
-            if size + len(row) > MAX_DOCUMENT:
-                made.append(_document(rows))
-                rows, size = [], 0
+        for key, sums in self.rows(day).items():
+            numbers = sums.numbers
+            row = _compact([key.app_id, key.caller, *numbers[:_BASIC_NUMBERS]])
+            detail = _compact([key.model, key.tenant, *numbers[_BASIC_NUMBERS:]])
+            if size + len(row) + len(detail) > MAX_DOCUMENT:
+                documents.append(_document(rows, details))
+                rows = []
+                details = []
+                size = 0
             rows.append(row)
-            size += len(row) + 1
-        return [*made, _document(rows)] if rows else made
+            details.append(detail)
+            size += len(row) + len(detail) + 2
+        return [*documents, _document(rows, details)] if rows else documents
 
     def forget(self, today: str) -> None:
         """Forget written days before this one."""
@@ -121,19 +168,30 @@ class UsageBook:
             del self._days[day]
 
 
-def _document(rows: Iterable[str]) -> bytes:
-    return f'{{"v":1,"rows":[{",".join(rows)}]}}'.encode()
+def _compact(values: list[str | int]) -> str:
+    return json.dumps(values, separators=(",", ":"))
 
 
-def read_document(document: bytes) -> Iterator[tuple[Pair, list[int]]]:
+def _document(rows: Iterable[str], details: Iterable[str]) -> bytes:
+    # `details` extends `rows` entry by entry. Gateways of earlier versions read only `rows`.
+    return f'{{"v":1,"rows":[{",".join(rows)}],"details":[{",".join(details)}]}}'.encode()
+
+
+def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
     """Yield the rows of a document. Raises ValueError for one of another version."""
     members = parse_object(document)
     rows = members.get("rows")
     if members.get("v") != 1 or not isinstance(rows, list):
         raise ValueError("not a document of this version")
-    for row in rows:
-        match row:
-            case [str() as app_id, str() as caller, *numbers] if len(numbers) == len(_NAMES):
-                yield (app_id, caller), [int(number) for number in numbers]
+    details = members.get("details", [["", "", 0, 0]] * len(rows))
+    if not isinstance(details, list) or len(details) != len(rows):
+        raise ValueError("the details have another form than the rows")
+    for row, detail in zip(rows, details, strict=True):
+        match row, detail:
+            case [str(app_id), str(caller), *basic], [str(model), str(tenant), estimated, cost] if (
+                len(basic) == _BASIC_NUMBERS
+            ):
+                numbers = [int(number) for number in (*basic, estimated, cost)]
+                yield UsageKey(app_id, caller, model, tenant), numbers
             case _:
                 raise ValueError("a row has another form")

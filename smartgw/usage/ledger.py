@@ -9,7 +9,8 @@ import contextlib
 import json
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +20,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.follow import bucket_lost
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.usage.book import Pair, UsageBook, UsageSums, read_document
+from smartgw.usage.book import UsageBook, UsageKey, UsageSums, read_document
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.requests import BusRequests
 from smartgw_hosts.tasks import end
@@ -80,28 +81,33 @@ class UsageLedger:
             why = f"the bucket {self._bucket} was lost and has been recreated"
             yield bucket_lost(self._bucket, why, "Usage reports lack the usage before the loss.")
 
-    async def read(self, first: date, last: date) -> Mapping[str, Mapping[Pair, UsageSums]]:
-        """Return the usage at all gateways by day, app and caller. Raises UsageUnavailable."""
+    async def read(
+        self, first: date, last: date, wanted: Callable[[UsageKey], bool] = lambda _: True
+    ) -> Mapping[str, Mapping[UsageKey, UsageSums]]:
+        """Return the `wanted` rows of all gateways by day. Raises UsageUnavailable."""
         days = [first + timedelta(number) for number in range((last - first).days + 1)]
         names = [day.isoformat() for day in days]
         try:
-            found = await asyncio.gather(*map(self._read_day, names))
+            found = await asyncio.gather(*(self._read_day(name, wanted) for name in names))
         except (BusAway, JetStreamError, ValueError) as error:
             raise UsageUnavailable(str(error)) from None
         return dict(zip(names, found, strict=True))
 
-    async def _read_day(self, day: str) -> Mapping[Pair, UsageSums]:
-        total: dict[Pair, UsageSums] = {}
+    async def _read_day(
+        self, day: str, wanted: Callable[[UsageKey], bool]
+    ) -> Mapping[UsageKey, UsageSums]:
         held = self._book.rows(day)
-        for pair, sums in held.items():
-            total.setdefault(pair, UsageSums()).add(sums.numbers)
+        total = {row: replace(sums) for row, sums in held.items() if wanted(row)}
+        in_memory = bool(held)
         if self._requests is not None:
             own = f"{day}.{self._own}."
             # What is still in memory is newer there.
-            keys = [key for key in await self._keys(day) if not (held and key.startswith(own))]
+            keys = [key for key in await self._keys(day) if not (in_memory and key.startswith(own))]
             for document in await asyncio.gather(*map(self._get, keys)):
-                for pair, numbers in read_document(document) if document else ():
-                    total.setdefault(pair, UsageSums()).add(numbers)
+                for row, numbers in read_document(document) if document else ():
+                    if wanted(row):
+                        total.setdefault(row, UsageSums()).add(numbers)
+                await asyncio.sleep(0)
         return total
 
     # ---- the bucket ----

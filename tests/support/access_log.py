@@ -38,4 +38,5 @@ def entry(
         None,
         "",
         "",
+        None,
     )

@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from smartgw_hosts.protocol.challenge import (
@@ -31,11 +31,13 @@ from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests.e2e.drills import chart
 from tests.e2e.drills.frameworks import APPS, FOLDER
+from tests.support.budget_gateway import CHAT, model
 from tests.support.dns.secondaries import secondary_table
-from tests.support.gateway import BASE_DOMAIN, Cluster, Config, seed_file, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.layering import PACKAGES, does_io, module_name
 from tests.support.paths import REPO
 from tests.support.servers import Nats
+from tests.support.upstreams import each
 
 DOCS = REPO / "docs"
 LANGUAGES = {".py": "python", ".js": "js", ".conf": "nginx"}
@@ -163,6 +165,7 @@ def exposition() -> tuple[Exposed, ...]:
         # Apps are counted from then on. That of an enrolment without a host has an error.
         gateway.ask(f"list-1.{BASE_DOMAIN}")
         wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
+        _call_a_model(cluster, gateway)
         text += gateway.internal("/metrics/apps")[1].decode()
     finally:
         cluster.stop()
@@ -175,6 +178,24 @@ def exposition() -> tuple[Exposed, ...]:
         labels = frozenset(re.findall(r'(\w+)="', ",".join(samples))) - {"le"}
         found.append(Exposed(name, kind[1], said, labels))
     return tuple(found)
+
+
+def _call_a_model(cluster: Cluster, gateway: Gateway) -> None:
+    """Make a successful and a failed model call, so that the model metrics have all labels."""
+    host = cluster.host(each(model))
+    record = {"protocol": "llm", "plain_http": True}
+    status, body = gateway.internal(f"/api/v3/apps/{host.app}?wait=30", "PUT", record)
+    assert status in (200, 201), body
+    call = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True}
+    answer = gateway.ask(host.hostname, CHAT, "POST", body=json.dumps(call).encode())
+    assert answer.status == 200, answer.body
+    gateway.ask(host.hostname, "/v1/rerank", "POST", body=b"{}")
+    for sample in (b"gen_ai_server_time_per_output_token_seconds_count", b"error_type="):
+        wait_until(partial(_has_app_metric, gateway, sample))
+
+
+def _has_app_metric(gateway: Gateway, text: bytes) -> bool:
+    return text in gateway.internal("/metrics/apps")[1]
 
 
 def metrics() -> str:

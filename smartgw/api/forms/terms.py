@@ -9,6 +9,7 @@ from smartgw.api.forms.base import Id, Model
 Units = Annotated[int, Field(ge=1, le=1_000_000_000)]
 _Name = Annotated[str, Field(min_length=1, max_length=256)]
 _Number = Annotated[float, Field(ge=0, le=1000)]
+_Price = Annotated[float, Field(ge=0, le=1_000_000)]
 
 
 class IssuerRole(Model):
@@ -41,6 +42,16 @@ class WeightsForm(Model):
     output: _Number = 1
 
 
+class PriceForm(Model):
+    """The price of a million tokens, in any one currency, with at most six decimals."""
+
+    input: _Price = Field(examples=[0.15])
+    cached: _Price | None = Field(
+        default=None, examples=[0.075], description="For cached input. null: the same as `input`."
+    )
+    output: _Price = Field(default=0, examples=[0.6])
+
+
 class LlmForm(Model):
     """How calls of an app with the protocol `llm` are read and priced."""
 
@@ -58,6 +69,12 @@ class LlmForm(Model):
         max_length=100,
         examples=[{"POST /v1/audio/speech": 500}],
         description="Units of a call by method and path.",
+    )
+    prices: dict[_Name, PriceForm] = Field(
+        default={},
+        max_length=1000,
+        examples=[{"llama-3": {"input": 0.15, "output": 0.6}}],
+        description="Prices by model, for usage reports. `*` applies to all other models.",
     )
 
 

@@ -175,6 +175,8 @@ def _check_catalog(before: Desired, after: Desired, app_id: str, rights: Service
     has = _llm(new)
     if has.model != had.model:
         raise _shared(app_id, "change llm.model")
+    if has.prices != had.prices:
+        raise _shared(app_id, "change llm.prices")
     if dict(has.paths).keys() - dict(had.paths).keys():
         raise _shared(app_id, "add to llm.paths")
     if action := _discount(had, has):

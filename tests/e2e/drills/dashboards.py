@@ -21,6 +21,9 @@ import yaml
 
 from smartgw.cli.endpoint import ApiEndpoint, done
 from smartgw.cli.endpoint import ask as ask_api
+from smartgw.demo.cluster import CATALOGUE
+from smartgw.demo.model import MODEL
+from tests.support.budget_gateway import CHAT
 from tests.support.demo import Demo, ask
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
@@ -77,7 +80,8 @@ def queries(dashboard: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield each query of a dashboard with the title of its panel, its variables filled in."""
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
-            text = target["expr"].replace("$cluster", ".*").replace("$app", APP)
+            text = target["expr"].replace("$cluster", ".*").replace("$apps", ".*")
+            text = text.replace("$model", ".*").replace("$app", APP)
             yield panel["title"], text.replace("$__rate_interval", "30s")
 
 
@@ -124,6 +128,11 @@ def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), what="scrapes")
     for number in range(REQUESTS):
         ask(facts, "/", app=APP, by=number % 2)
+    # A rate needs two different samples, so the model is called before and after a scrape.
+    call = {"model": MODEL, "messages": [{"role": "user", "content": "hi"}], "stream": True}
+    for _ in range(3):
+        ask(facts, CHAT, "POST", app=CATALOGUE, body=json.dumps(call).encode())
+        wait_until(lambda: prometheus.has_data("gen_ai_server_request_duration_seconds_count"))
     for path in DASHBOARDS:
         dashboard = json.loads(path.read_text())
         for title, query in queries(dashboard):

@@ -136,13 +136,16 @@ def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:
     families = {family.name: family for family in exposition()}
     files = [INFRA / "prometheus/rules.yml", *(INFRA / "grafana").glob("*.json")]
     text = "".join(path.read_text().replace('\\"', '"') for path in files)
-    asked = re.findall(r"\b(smartgw_[a-z_]+?)(?:_bucket)?\b(?:\{([^}]+)\})?", text)
+    asked = re.findall(
+        r"\b((?:smartgw|gen_ai_(?:server|client))_\w+?)(?:_bucket|_sum|_count)?\b(?:\{([^}]+)\})?",
+        text,
+    )
     assert len(asked) > 30
     values = {*Severity, "5xx"}
     for name, selector in asked:
         assert name in families
         for label, pattern in re.findall(r'(\w+)=~?"([^"]+)"', selector):
             # Prometheus adds the cluster, and a reader of the dashboard chooses the app.
-            if label not in ("cluster", "app"):
+            if label not in ("cluster", "app", "gen_ai_request_model"):
                 assert label in families[name].labels
                 assert any(re.fullmatch(pattern, value) for value in values), pattern

@@ -14,6 +14,7 @@ from smartgw.api.api import Api
 from smartgw.api.audit import Audit
 from smartgw.api.callers.credentials import Credentials
 from smartgw.api.callers.operator import Operator
+from smartgw.api.forms.terms import LlmForm
 from smartgw.api.gateway import GatewayView
 from smartgw.cli import main
 from smartgw.config.fields import AuthConfig
@@ -99,6 +100,10 @@ LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
     "weights": (["cached=0.1", "output=4"], {"input": 1, "cached": 0.1, "output": 4}),
     "model": (["org/name"], "org/name"),
     "paths": (["POST /v1/audio/speech=500"], {"POST /v1/audio/speech": 500}),
+    "prices": (
+        ["llama:8b:input=0.15", "llama:8b:output=0.6"],
+        {"llama:8b": {"input": 0.15, "cached": 0.15, "output": 0.6}},
+    ),
 }
 """For each `llm` setting, the values of its option and the JSON that they become."""
 
@@ -113,7 +118,8 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
         return json.loads((await run("apps", "show", "chat", "--json"))[1])["llm"]
 
     defaults = await settings_after()
-    assert LLM_OPTIONS.keys() == defaults.keys(), "add the setting to smartgw/cli/llm_options.py"
+    settings = LlmForm.model_fields.keys()
+    assert LLM_OPTIONS.keys() == settings, "add the setting to smartgw/cli/llm_options.py"
     expected = dict(defaults)
     resets: list[str] = []
     for name, (values, stored) in LLM_OPTIONS.items():

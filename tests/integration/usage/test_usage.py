@@ -11,17 +11,18 @@ import pytest
 from smartgw.config.load import Settings
 from smartgw.problems.counts import OTHER
 from smartgw.usage import book, ledger
-from smartgw.usage.book import MAX_DAYS, MAX_DOCUMENT, UsageBook, UsageSums, read_document
+from smartgw.usage.book import MAX_DAYS, MAX_DOCUMENT, UsageBook, UsageKey, UsageSums, read_document
 from smartgw.usage.ledger import UsageLedger, today
 from smartgw_hosts.bus.client import Bus
 from tests.support.servers import Nats
 from tests.support.state_stores import until
 
 CALLS = {
-    ("chat", "key1", 200, False): [2, 90, 60, 0, 30],
-    ("chat", "key1", 429, True): [1, 0, 0, 0, 0],
+    ("chat", "key1", 200, False, "llama"): [2, 90, 60, 0, 30, 1, 700],
+    ("chat", "key1", 429, True, "llama"): [1, 0, 0, 0, 0, 0, 0],
 }
-SUMS = [2, 1, 90, 60, 0, 30]
+SUMS = [2, 1, 90, 60, 0, 30, 1, 700]
+KEY = UsageKey("chat", "key1", "llama")
 
 
 def settings(gateway: str) -> Settings:
@@ -35,14 +36,14 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(book, "MAX_ROWS", 3_000)
     made = UsageBook()
     for number in range(3_100):
-        made.add("2027-01-31", {("chat", f"key{number}", 200, False): [1, 2, 3, 4, 5]})
+        made.add("2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]})
     documents = made.documents("2027-01-31")
     assert len(documents) > 1
     assert max(map(len, documents)) < MAX_DOCUMENT + 100
     rows = dict(row for document in documents for row in read_document(document))
     assert len(rows) == 3_001
-    assert rows["chat", "key7"] == [1, 0, 2, 3, 4, 5]
-    assert rows["chat", OTHER] == [100, 0, 200, 300, 400, 500]
+    assert rows[UsageKey("chat", "key7", "m")] == [1, 0, 2, 3, 4, 5, 0, 6]
+    assert rows[UsageKey("chat", OTHER, "m")] == [100, 0, 200, 300, 400, 500, 0, 600]
 
 
 def test_documents_of_others_are_refused() -> None:
@@ -50,6 +51,32 @@ def test_documents_of_others_are_refused() -> None:
     for wrong in ({"v": 2, "rows": []}, {"v": 1, "rows": [["chat", "key1", 1]]}, {}):
         with pytest.raises(ValueError, match=r"version|form"):
             list(read_document(json.dumps(wrong).encode()))
+
+
+def test_documents_stay_compatible_with_those_without_models() -> None:
+    """14.22: stored usage from before models and tenants loads, and `rows` keeps its form."""
+    old = b'{"v":1,"rows":[["chat","key1",2,1,90,60,0,30]]}'
+    assert [*read_document(old)] == [(UsageKey("chat", "key1"), [2, 1, 90, 60, 0, 30, 0, 0])]
+    made = UsageBook()
+    made.add("2027-01-31", CALLS, {"chat": "acme"})
+    (new,) = made.documents("2027-01-31")
+    assert json.loads(new).items() >= json.loads(old).items()
+    assert [*read_document(new)] == [(KEY._replace(tenant="acme"), SUMS)]
+
+
+def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """14.22: models have their own quota, and the sums survive it."""
+    monkeypatch.setattr(book, "MAX_ROWS", 10)
+    made = UsageBook()
+    numbers = [1, 0, 0, 0, 0, 0, 5]
+    made.add("day", {("chat", "noisy", 200, False, f"m{n}"): numbers for n in range(500)})
+    made.add("day", {("chat", "quiet", 200, False, "m1"): numbers})
+    made.add("day", {("own", "key", 200, False, "m1"): numbers}, {"own": "acme"})
+    rows = made.rows("day")
+    assert len(rows) == 23
+    assert rows[UsageKey("chat", "noisy", OTHER)].cost == 480 * 5
+    assert rows[UsageKey("chat", "quiet", OTHER)].calls == 1
+    assert rows[UsageKey("own", "key", "m1", "acme")].calls == 1
 
 
 async def test_gateways_add_up() -> None:
@@ -67,7 +94,7 @@ async def test_gateways_add_up() -> None:
         await one.stop()
         two.add(CALLS)
         found = await two.read(day - timedelta(1), day)
-        assert found[day.isoformat()] == {("chat", "key1"): UsageSums(*[2 * n for n in SUMS])}
+        assert found[day.isoformat()] == {KEY: UsageSums(*[2 * n for n in SUMS])}
         await asyncio.gather(*(bus.stop() for bus in buses))
 
 
@@ -84,7 +111,7 @@ async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPa
         made.start()
         await until(lambda: not made._book.rows(day.isoformat()))
         found = await made.read(day, day)
-        assert found[day.isoformat()] == {("chat", "key1"): UsageSums(*SUMS)}
+        assert found[day.isoformat()] == {KEY: UsageSums(*SUMS)}
         await made.stop()
         await bus.stop()
 
@@ -102,6 +129,4 @@ async def test_a_gateway_alone() -> None:
     """14.22: without a shared state, it is that of this gateway since its start."""
     made = UsageLedger(settings("gw-1"), None)
     made.add(CALLS)
-    assert await made.read(today(), today()) == {
-        today().isoformat(): {("chat", "key1"): UsageSums(*SUMS)}
-    }
+    assert await made.read(today(), today()) == {today().isoformat(): {KEY: UsageSums(*SUMS)}}

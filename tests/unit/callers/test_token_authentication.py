@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from smartgw.config.fields import AuthConfig
+from smartgw.problems.counts import TrafficCounts
 from smartgw.proxy.app_tokens import FRESH_SECONDS, OLD_SECONDS
+from smartgw.proxy.log_line import count, entry_of
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer
 
@@ -234,3 +236,22 @@ async def test_a_new_key_is_not_refused_by_a_query_that_began_earlier(
     answered.set()
     assert await proxy.outcome(forged) == "unauthorized"
     assert await proxy.outcome(rotated) == ADMITTED
+
+
+async def test_a_rejected_token_is_counted_under_its_caller(proxy: InProcessProxy) -> None:
+    counts = TrafficCounts()
+    for credential in (
+        token(sub="anna", roles=[]),
+        issuing.token("session", sub="ben", sid="s1"),
+        issuing.token("caller", sub="forged")[:-8] + "A" * 8,
+    ):
+        for _ in range(2):
+            exchange = proxy.exchange("shop", bearer(credential))
+            proxy.proxy.accept(exchange)
+            assert await proxy.outcome(exchange) != ADMITTED
+            count([entry_of(exchange, 0.1, "c1")], counts, {})
+    assert {key[1:3]: numbers[0] for key, numbers in counts.calls.items()} == {
+        (f"{issuing.NAME} anna", 403): 2,
+        (f"{issuing.NAME} s1", 403): 2,
+        ("(unknown)", 401): 2,
+    }

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from smartgw.telemetry.histogram import Histogram
+from smartgw.problems.histogram import Histogram
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge, render
 
 

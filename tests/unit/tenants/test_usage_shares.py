@@ -7,7 +7,7 @@ from smartgw.processes.messages import Frames, encode
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import count, entry_of
 from smartgw.usage import book
-from smartgw.usage.book import UsageBook
+from smartgw.usage.book import UsageBook, UsageKey
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
 
@@ -25,7 +25,10 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
     for worker in range(2):
         counts = TrafficCounts(tenants={"flood": "noisy"})
         for number in range(2 * MAX_KEYS):
-            counts.call(("flood", f"{worker}-{number}", 200 + number % 100, False), [1, 7, 0, 0, 0])
+            counts.call(
+                ("flood", f"{worker}-{number}", 200 + number % 100, False, ""),
+                [1, 7, 0, 0, 0, 0, 0],
+            )
             counts.count("flood", f"host{number}", 200, 0.1)
         if worker:
             count([entry_of(exchange, 0.1, "c1")], counts, {})
@@ -34,11 +37,11 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
     ledger.add(DAY, total.calls, total.tenants)
 
     rows = ledger.rows(DAY)
-    (caller,) = (caller for app_id, caller in rows if app_id == "shop")
+    (caller,) = (key.caller for key in rows if key.app_id == "shop")
     assert key_id_of("anna") in caller
     assert "shop" in {app_id for app_id, _ in total.hosts}
     assert len(total.calls) == MAX_KEYS + 2
-    flood = sum(sums.units for (app_id, _), sums in rows.items() if app_id == "flood")
+    flood = sum(sums.units for key, sums in rows.items() if key.app_id == "flood")
     assert flood == 4 * MAX_KEYS * 7
 
 
@@ -46,13 +49,15 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
     log = AccessLog("off", max_entries=10)
     log.start()
     local = entry()
-    log.append((*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None), "quiet", ""))
+    log.append(
+        (*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None), "quiet", "", None)
+    )
     for _ in range(100):
         log.append(entry(app_id="flood"))
     await log.stop()
     traffic = log.take_traffic()
     assert {app_id for app_id, _ in traffic.hosts} == {"flood"}
-    assert traffic.calls == {("shop", "key", 200, False): [1, 9, 0, 0, 0]}
+    assert traffic.calls == {("shop", "key", 200, False, ""): [1, 9, 0, 0, 0, 0, 0]}
 
 
 def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,11 +65,11 @@ def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch)
     ledger = UsageBook()
     for number in range(100):
         app_id = f"app{number}"
-        ledger.add(DAY, {(app_id, "key", 200, False): [1, 1, 0, 0, 0]}, {app_id: "noisy"})
-    ledger.add(DAY, {("shop", "key", 200, False): [1, 1, 0, 0, 0]}, {"shop": "quiet"})
+        ledger.add(DAY, {(app_id, "key", 200, False, ""): [1, 1, 0, 0, 0, 0, 0]}, {app_id: "noisy"})
+    ledger.add(DAY, {("shop", "key", 200, False, ""): [1, 1, 0, 0, 0, 0, 0]}, {"shop": "quiet"})
 
     rows = ledger.rows(DAY)
     assert len(rows) == 22
-    assert rows["app19", OTHER].units == 1
-    assert rows[OTHER, "(tenant noisy)"].units == 80
-    assert rows["shop", "key"].units == 1
+    assert rows[UsageKey("app19", OTHER, tenant="noisy")].units == 1
+    assert rows[UsageKey(OTHER, "(tenant noisy)", tenant="noisy")].units == 80
+    assert rows[UsageKey("shop", "key", tenant="quiet")].units == 1

@@ -1,0 +1,143 @@
+"""Usage reports and model metrics of two clusters with two tenants (contract 14.22)."""
+
+import csv
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from smartgw.cli import main
+from smartgw.cli.endpoint import ApiAnswer, ApiEndpoint, ask
+from tests.support.api import issuer as issuing
+from tests.support.api_keys import make_key, register
+from tests.support.budget_gateway import CHAT, model
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.upstreams import each
+
+CALLS = 6
+"""Of each model at each gateway. Each call has 2 input and 3 output tokens."""
+PRICE = ("--price", "input=1.5", "output=4")
+
+
+class Site:
+    """The catalog of the tenant `acme` and the plain app of `beta`, both served in cluster c2."""
+
+    def __init__(self, clusters: Federation) -> None:
+        self.near, self.far = clusters.gateways.values()
+        for app in ("llama", "plain"):
+            clusters.clusters["c2"].host(each(model), app)
+        register(self.near, "llama", exposure="internal")
+        register(self.near, "plain", tenant="beta", protocol="llm")
+        deployments = [{"id": "gpu", "app": "llama"}]
+        catalog = {"models": {"big": deployments, "=small": deployments}}
+        register(self.near, "acme", tenant="acme", catalogue=catalog, callers=["keys"])
+        assert self.run("models", "set", "acme", "big", *PRICE) == 0
+        self.key_id, self.key = make_key(self.near, "acme", tenant="acme")
+
+    def run(self, *words: str) -> int:
+        address = f"127.0.0.1:{self.near.internal_port}"
+        return main([*words, "--endpoint", address, "--token", issuing.token()])
+
+    def call(self, gateway: Gateway, app: str, name: str, **fields: Any) -> int:
+        body = {"model": name, "messages": [{"role": "user", "content": "hi"}], **fields}
+        headers = [f"Authorization: Bearer {self.key}"] if app == "acme" else []
+        hostname = f"{app}.{BASE_DOMAIN}"
+        return gateway.ask(hostname, CHAT, "POST", *headers, body=json.dumps(body).encode()).status
+
+    def usage(self, query: str = "", **claims: Any) -> ApiAnswer:
+        endpoint = ApiEndpoint(f"127.0.0.1:{self.near.internal_port}", issuing.token(**claims))
+        return ask(endpoint, "GET", f"/api/v3/usage?{query}")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    folder = tmp_path_factory.mktemp("usage")
+    settings = issuing.settings(folder) | {"c2": {"processes": {"workers": 2}}}
+    with Federation(folder, ("c1", "c2"), jetstream=True, settings=settings) as clusters:
+        site = Site(clusters)
+
+        def knows_both_gateways() -> bool:
+            return len(json.loads(site.near.internal("/api/v3/gateways")[1])["gateways"]) == 2
+
+        # Wait until every worker of both gateways has applied all writes.
+        wait_until(knows_both_gateways)
+        status, body = site.near.internal("/api/v3/apps/marker?wait=30", "PUT", {})
+        assert (status, len(json.loads(body)["acked"])) == (201, 2)
+        for gateway in (site.near, site.far):
+            for _ in range(CALLS):
+                assert site.call(gateway, "acme", "big", stream=True) == 200
+                assert site.call(gateway, "acme", "=small") == 200
+        for number in range(60):
+            assert site.call(site.far, "plain", f"invented-{number}") == 200
+            assert site.call(site.far, "acme", f"invented-{number}") == 404
+
+        def is_counted() -> bool:
+            total = site.usage().body["total"]
+            return bool((total["calls"], total["refusals"]) == (4 * CALLS + 60, 60))
+
+        wait_until(is_counted, what="the usage of the other cluster")
+        yield site
+
+
+def test_usage_is_reported_by_model_and_caller(site: Site) -> None:
+    rows = site.usage("app=acme&group_by=model,caller").body["usage"]
+    columns = ("model", "caller", "calls", "refusals", "input", "output", "cost")
+    assert [tuple(row[name] for name in columns) for row in rows] == [
+        ("(other)", site.key_id, 0, 60, 0, 0, 0),
+        ("=small", site.key_id, 12, 0, 24, 36, 0),
+        ("big", site.key_id, 12, 0, 24, 36, 0.00018),
+    ]
+    assert site.usage("model=big").body["total"]["calls"] == 12
+    assert site.usage("group_by=color").status == 400
+
+
+def test_invented_names_share_a_row(site: Site) -> None:
+    rows = site.usage("app=plain&group_by=model").body["usage"]
+    calls = {row["model"]: row["calls"] for row in rows}
+    assert sum(calls.values()) == 60
+    assert calls["invented-0"] == 1
+    assert calls["(other)"] >= 60 - 2 * 16
+
+
+def test_a_tenant_sees_only_its_own_usage(site: Site) -> None:
+    for tenant, app, calls in (("acme", "acme", 4 * CALLS), ("beta", "plain", 60)):
+        report = site.usage(tenants=[tenant]).body
+        assert {(row["tenant"], row["app_id"]) for row in report["usage"]} == {(tenant, app)}
+        assert report["total"]["calls"] == calls
+    for query in ("app=acme", "tenant=acme", f"caller={site.key_id}"):
+        report = site.usage(query, tenants=["beta"]).body
+        assert (report["usage"], report["total"]["calls"]) == ([], 0)
+    assert site.usage(tenants=["acme"], may=["write"]).status == 403
+
+
+def test_the_next_owner_of_an_app_does_not_get_its_usage(site: Site) -> None:
+    assert site.near.internal("/api/v3/apps/plain", "DELETE")[0] in (200, 204)
+    register(site.near, "plain", tenant="gamma", protocol="llm")
+    assert site.usage(tenants=["gamma"]).body["usage"] == []
+    assert site.usage(tenants=["beta"]).body["total"]["calls"] == 60
+
+
+def test_the_command_prints_a_table_and_csv(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    assert site.run("usage", "--app", "acme", "--by", "model") == 0
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert lines[0] == ["MODEL", "CALLS", "REFUSED", "UNITS", "INPUT", "OUTPUT", "COST"]
+    assert lines[-1] == ["total", "24", "60", "120", "48", "72", "0.000180"]
+    assert site.run("usage", "--app", "acme", "--by", "model", "--csv") == 0
+    rows = csv.DictReader(capsys.readouterr().out.splitlines())
+    costs = {row["model"]: row["cost"] for row in rows}
+    assert costs == {"(other)": "0", "'=small": "0", "big": "0.00018"}
+
+
+def test_the_serving_cluster_has_the_metrics(site: Site) -> None:
+    def samples(gateway: Gateway, name: str) -> list[float]:
+        text = gateway.internal("/metrics/apps")[1].decode()
+        labels = 'app="acme",deployment="gpu",.*gen_ai_request_model="big".*'
+        return [float(value) for value in re.findall(rf"^{name}{{{labels}}} (.*)", text, re.M)]
+
+    for name in ("request_duration", "time_to_first_token", "time_per_output_token"):
+        assert samples(site.far, f"gen_ai_server_{name}_seconds_count") == [2 * CALLS]
+        assert samples(site.near, f"gen_ai_server_{name}_seconds_count") == []
+    assert samples(site.far, "gen_ai_client_token_usage_sum") == [24, 36]
