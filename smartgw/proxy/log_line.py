@@ -27,6 +27,7 @@ CallCost = tuple[
     int | None,  # tokens of the prompt, None without a valid usage
     int | None,  # those of them that the host had cached
     int | None,  # tokens of the answer
+    int,  # how often the call moved to another model server
 ]
 # A plain tuple, because building a NamedTuple costs ten times as much.
 Entry = tuple[
@@ -93,7 +94,7 @@ _GAVE_UP_SECONDS: Final = 10.0
 _UNKNOWN: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
-_NO_COST: Final[CallCost] = (None, None, None, None, None, None)
+_NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0)
 _QUERY: Final = 0x3F
 """The question mark. A byte is found ten times faster by its number."""
 
@@ -127,6 +128,11 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         host = pool.host_id or None
         if reason is None:
             cluster = pool.cluster_id or own_cluster
+    elif exchange.call is not None:
+        fallback = exchange.call.fallback
+        if fallback is not None and fallback.replayed and fallback.saved is not None:
+            host = fallback.saved.host_id or None
+            cluster = fallback.saved.cluster_id or own_cluster
     route = upstream = None
     if routed is not None and routed.found is not None:
         route, upstream = routed.found.route.name, routed.upstream or None
@@ -177,12 +183,13 @@ def _cost_of(exchange: "Exchange") -> CallCost:
     """Return who has called, and what that cost."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
+    fallbacks = 0 if call is None or call.fallback is None else call.fallback.count
     if call is None or call.settled is None:
-        return caller, None, None, None, None, None
+        return caller, None, None, None, None, None, fallbacks
     units, tokens = call.settled.units, call.settled.tokens
     if tokens is None:
-        return caller, call.reserved, units, None, None, None
-    return caller, call.reserved, units, tokens.input, tokens.cached, tokens.output
+        return caller, call.reserved, units, None, None, None, fallbacks
+    return caller, call.reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks
 
 
 def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[Entry]]) -> None:
@@ -246,7 +253,7 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
     if entry[_FORWARD] is not None and reason is None:
         return
     cost = entry[_COST]
-    caller, _, units, prompt, cached, output = _NO_COST if cost is None else cost
+    caller, _, units, prompt, cached, output, _ = _NO_COST if cost is None else cost
     if caller is None:
         caller = UNKNOWN if reason in _UNKNOWN else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
@@ -382,7 +389,7 @@ class Formatter:
         text = self._costs[cost] = (
             f',"caller":{self._remembered.get(caller) or self._remember(caller)}'
             f',"reserved":{told[0]},"units":{told[1]}'
-            f',"input":{told[2]},"cached":{told[3]},"output":{told[4]}'
+            f',"input":{told[2]},"cached":{told[3]},"output":{told[4]},"fallbacks":{told[5]}'
         )
         return text
 

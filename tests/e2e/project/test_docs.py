@@ -413,7 +413,7 @@ def test_fields_of_the_access_log_are_described() -> None:
         0,
         None,
         None,
-        (None, None, None, None, None, None),
+        (None, None, None, None, None, None, 0),
         "",
         "",
     )

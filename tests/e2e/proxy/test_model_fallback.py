@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
+from smartgw.cli import main
 from tests.support.api_keys import register
 from tests.support.budget_gateway import CHAT, left_of
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import Answer
+from tests.support.tunnel_hosts import tunnelled
 from tests.support.upstreams import Connection
 
 USED = 50
@@ -71,7 +73,11 @@ class Models:
                 behavior(connection)
 
     def catalog(
-        self, *apps: str | dict[str, Any], day: int = DAY, fallback_on: tuple[int, ...] = ()
+        self,
+        *apps: str | dict[str, Any],
+        day: int = DAY,
+        fallback_on: tuple[int, ...] = (),
+        **record: Any,
     ) -> str:
         """Return the hostname of a new catalog whose model `m` prefers these apps in order."""
         deployments = [
@@ -80,7 +86,7 @@ class Models:
         ]
         catalog = {"models": {"m": deployments}, "fallback_on": {"m": fallback_on}}
         app = f"catalog-{next(self._numbers)}"
-        register(self.gateway, app, catalogue=catalog, budget={"day": day})
+        register(self.gateway, app, catalogue=catalog, budget={"day": day}, **record)
         hostname = f"{app}.{BASE_DOMAIN}"
 
         def lists(gateway: Gateway) -> bool:
@@ -101,6 +107,18 @@ class Models:
         answer, hosts = self.call(hostname, path, **fields)
         return answer.status, hosts
 
+    def logged(self, answer: Answer) -> dict[str, Any]:
+        """Return the first cluster's access log entry for a response, once it is written."""
+        log = self.clusters.folder / "access.log"
+
+        def entries() -> list[str]:
+            complete = log.read_text().split("\n")[:-1]
+            return [line for line in complete if answer.one("x-request-id") in line]
+
+        wait_until(entries, what="the access log")
+        entry: dict[str, Any] = json.loads(entries()[0])
+        return entry
+
     def spent(self, hostname: str, cluster: str = "c1") -> int:
         """Return the units that a cluster has charged. A token count costs 1 unit to find out."""
         self.failing = {name: refusing(503) for name, at in HOSTS.items() if at != cluster}
@@ -112,7 +130,9 @@ class Models:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Models]:
-    with Federation(tmp_path_factory.mktemp("two"), ("c1", "c2"), jetstream=True) as clusters:
+    folder = tmp_path_factory.mktemp("two")
+    settings = {"c1": {"log": {"access": str(folder / "access.log")}}}
+    with Federation(folder, ("c1", "c2"), settings=settings, jetstream=True) as clusters:
         yield Models(clusters)
 
 
@@ -207,6 +227,8 @@ def test_the_caller_gets_the_last_real_answer(models: Models, last: str) -> None
     assert (answer.status, hosts) == (429, ["a", last])
     assert (answer.one("retry-after"), answer.body) == ("77", b'{"error": "declined with 429"}')
     assert not answer.all("x-smartgw-answer")
+    entry = models.logged(answer)
+    assert (entry["upstream"], entry["cluster"], entry["reason"]) == ("d1", HOSTS[last], None)
     models.failing = dict.fromkeys(HOSTS, refusing_in_chunks(b"Loading ", b"model"))
     answer, hosts = models.call(hostname)
     assert (answer.status, answer.body, hosts) == (503, b"Loading model", ["a", last])
@@ -278,7 +300,9 @@ def test_each_deployment_gets_its_own_body_and_price(
     hostname = models.catalog({"app": first, "llm": ours}, {"app": second, "llm": priced})
     models.failing[f"{first}/d0"] = refusing(503)
     assert models.route(hostname) == (200, [first, second])
-    assert [body for _, body in models.received] == [
+    bodies = [body for _, body in models.received]
+    assert len({body.pop("cache_salt") for body in bodies}) == 1
+    assert bodies == [
         {"model": "ours", "max_tokens": 10},
         {"model": "theirs", "max_completion_tokens": 20},
     ]
@@ -304,6 +328,73 @@ def test_fallbacks_and_cooldowns_are_counted(models: Models) -> None:
     names = ('smartgw_model_fallbacks_total{reason="declined"}', "smartgw_model_cooldowns_total")
     before = [models.clusters.metric("c1", name) for name in names]
     models.failing["a"] = refusing(503)
-    assert models.route(models.catalog("a", "b")) == (200, ["a", "b"])
+    answer, _ = models.call(models.catalog("a", "b"))
+    entry = models.logged(answer)
+    assert (entry["fallbacks"], entry["upstream"], entry["units"]) == (1, "d1", USED)
     for name, value in zip(names, before, strict=True):
         wait_until(lambda name=name, value=value: models.clusters.metric("c1", name) > value)  # type: ignore[misc]
+
+
+def test_a_timeout_causes_no_fallback(models: Models) -> None:
+    hostname = models.catalog("a", "b", deadlines={"head": 1})
+    models.failing["a"] = Connection.ended
+    answer, hosts = models.call(hostname)
+    assert answer.status == 504
+    assert "b" not in hosts
+
+
+def test_fallbacks_stop_when_the_retry_budget_is_used_up(models: Models) -> None:
+    hostname = models.catalog(*["a"] * 16)
+    other = models.catalog("a", "b")
+    models.failing["a"] = refusing(503)
+    wait_until(lambda: len(models.route(hostname)[1]) < 16)
+    assert models.route(other) == (200, ["a", "b"])
+
+
+def test_a_server_behind_a_tunnel_falls_back(models: Models) -> None:
+    cluster = models.clusters.clusters["c1"]
+    with tunnelled(cluster, models.gateway, script=partial(models.serve, "tunnel")) as host:
+        for failure in (refusing(503), refusing_in_chunks(b"Loading model"), Connection.reset):
+            models.failing["tunnel"] = failure
+            assert models.route(models.catalog(host.app, "b")) == (200, ["tunnel", "b"])
+        hostname = models.catalog(host.app, "b")
+        assert models.route(hostname, store=True) == (502, ["tunnel"])
+        hostname = models.catalog(host.app, "b")
+        host.upstream.kill()
+        assert models.route(hostname, store=True) == (200, ["b"])
+
+
+def test_explain_lists_the_attempts_in_order(models: Models) -> None:
+    hostname = models.catalog("a", "b")
+
+    def attempts() -> list[tuple[str, str]]:
+        query = f"?host={hostname}&method=POST&path={CHAT}"
+        found = json.loads(models.gateway.internal(f"/api/v3/explain{query}")[1])
+        return [(one["deployment"], one["cluster"]) for one in found["attempts"]]
+
+    assert attempts() == [("d0", "c1"), ("d0", "c2"), ("d1", "c1"), ("d1", "c2")]
+    models.failing["a"] = refusing(503)
+    assert models.route(hostname) == (200, ["a", "b"])
+    assert attempts().index(("d1", "c1")) < attempts().index(("d0", "c1"))
+
+
+def test_the_cli_sets_priorities_settings_and_statuses(
+    models: Models, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{models.gateway.internal_port}")
+    monkeypatch.setenv("SMARTGW_TOKEN", models.gateway.operator_token())
+    spare = "spare=b:2,priority=1,model=org/big:70b,output=7,weights.output=2.5"
+    assert main(["models", "set", "by-cli", "m", "gpu=a", spare, "--fallback-on", "500"]) == 0
+    assert main(["models", "set", "by-cli", "other", "gpu=a"]) == 0
+    capsys.readouterr()
+    assert main(["models", "--json"]) == 0
+    catalog = json.loads(capsys.readouterr().out)["catalogues"]["by-cli"]
+    assert catalog["fallback_on"] == {"m": [500]}
+    assert catalog["models"]["m"][1]["llm"]["weights"]["output"] == 2.5
+    hostname = f"by-cli.{BASE_DOMAIN}"
+    wait_until(lambda: models.route(hostname) == (200, ["a"]))
+    models.failing["a"] = refusing(500)
+    assert models.route(hostname) == (200, ["a", "b"])
+    body = models.received[-1][1]
+    assert (body["model"], body["max_tokens"]) == ("org/big:70b", 7)
+    assert main(["models", "remove", "by-cli", "m"]) == 0
