@@ -90,7 +90,8 @@ def store(folder: Path) -> tuple[str, bool]:
             wait_until(lambda: _call(gateway, host).status == 200)
             heard, wrong = len(host.upstream.requests), 0
             begin()
-            for _ in range(200):
+            calls = 10 if name == "frozen" else 200  # each call waits a second for a slow Redis
+            for _ in range(calls):
                 refused = _call(gateway, host)
                 wrong += (refused.status, reason(refused)) != (503, "counters_unavailable")
                 wrong += gateway.ask(free.hostname).status != 200
@@ -101,7 +102,7 @@ def store(folder: Path) -> tuple[str, bool]:
             back = time.monotonic()
             wait_until(lambda: _call(gateway, host).status == 200)
             took = time.monotonic() - back
-            told.append(f"{name}: {wrong} of 400 wrong, good after {took:.1f} s")
+            told.append(f"{name}: {wrong} of {2 * calls} wrong, good after {took:.1f} s")
             good = good and not wrong and took <= WITHIN
     return "; ".join(told), good
 

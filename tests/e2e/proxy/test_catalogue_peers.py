@@ -17,12 +17,16 @@ from tests.support.upstreams import Connection
 
 FAR = {"id": "far", "app": "llama"}
 USED = 50
+MAX_OUTPUT = 5_000
 
 
 def serve(connection: Connection) -> None:
     """Answer with the deployment, the salt and the call."""
     while True:
         request = connection.request()
+        if json.loads(request.body).get("max_tokens", 0) > MAX_OUTPUT:
+            connection.reply(b"This model supports at most %d tokens" % MAX_OUTPUT, "400 Bad")
+            continue
         told = {
             "deployment": request.one("x-smartgw-deployment"),
             "salt": request.one("x-smartgw-cache-salt"),
@@ -81,8 +85,18 @@ def test_the_peer_charges_the_budgets_of_the_catalogue(clusters: Federation) -> 
         told = json.loads(answer.body)
         assert told["call"] == {"cache_salt": told["salt"], "model": "m", "max_tokens": 100}
         assert left_of(answer, "caller-day") == 300 - number * USED - 164
-    refused = near.ask(hostname, CHAT, "POST", body=b'{"max_tokens": 100}')
+    for cap in (86, 36):
+        answer = near.ask(hostname, CHAT, "POST", body=b"{}")
+        assert json.loads(answer.body)["call"]["max_tokens"] == cap
+    refused = near.ask(hostname, CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (429, "rate_limited")
+
+
+def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
+    """14.14: the gateway that has added the cap also corrects it."""
+    hostname = catalogue(clusters, "verbose", FAR, llm={"output": 2 * MAX_OUTPUT})
+    answer = clusters.gateways["c1"].ask(hostname, CHAT, "POST", body=b"{}")
+    assert json.loads(answer.body)["call"]["max_tokens"] == MAX_OUTPUT
 
 
 def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> None:
