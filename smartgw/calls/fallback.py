@@ -95,6 +95,7 @@ class Fallback:
         reset: the error to report if a server dropped the call and no other server gets it.
         reset_locally: that server was behind a host of this cluster.
         declined: the response is an error after which the forwarding gateway falls back.
+        peer_declined: the last error response was such a response from a peer.
     """
 
     __slots__ = (
@@ -102,6 +103,7 @@ class Fallback:
         "declined",
         "failure",
         "moved",
+        "peer_declined",
         "reading",
         "repeatable",
         "replayed",
@@ -123,6 +125,7 @@ class Fallback:
         self.reset: Reason | None = None
         self.reset_locally = False
         self.declined = False
+        self.peer_declined = False
 
     def follows(self, reason: Reason) -> bool:
         """Return whether another server is tried after one received the call and gave no response.

@@ -40,9 +40,10 @@ class CallReport:
     Attributes:
         model: the model name, `(other)` for a name that gets no row, or empty if there is none.
         configured: the name comes from the app's record, not only from the client.
+        counted: this gateway counts the call. Of a forwarded call, only one gateway does.
         cost: in 1/`COST_SCALE` of the currency unit.
         estimated: the host generated a response but reported no usage, so `cost` is an estimate.
-        operation: the name of the call's format. Empty unless a host of this cluster got the call.
+        operation: the name of the call's format. Empty if the metrics do not cover the call.
         deployment: the id of the deployment that got the last attempt, empty without a catalog.
         error: why the call failed, from a fixed set of values. Empty if it succeeded.
         time_to_first_token: in seconds, only for a successful stream.
@@ -51,6 +52,7 @@ class CallReport:
 
     model: str
     configured: bool
+    counted: bool = True
     cost: int = 0
     estimated: bool = False
     operation: str = ""
@@ -77,7 +79,7 @@ class ModelLabels(NamedTuple):
 
 
 def labels_of(app_id: str, report: CallReport) -> ModelLabels:
-    """Return the labels of a call that a host received."""
+    """Return the labels of a call."""
     return ModelLabels(
         app_id=app_id,
         model=report.model,

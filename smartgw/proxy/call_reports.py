@@ -80,7 +80,7 @@ def report_call(
     else:
         name = call.model if deployed is None else deployed.model
         configured = name in catalog.models
-    report = CallReport(model=name, configured=configured)
+    report = CallReport(model=name, configured=configured, counted=_counts_here(exchange, call))
     accepted = bool(call.attempts) and 200 <= exchange.status < 300
     if name and not configured:
         caller = "" if exchange.consumer is None else exchange.consumer.text
@@ -88,7 +88,7 @@ def report_call(
         admitted = accepted and names.admit(app_id, caller, name, wall)
         if not (admitted or names.knows(app_id, caller, name)):
             report.model = OTHER
-    if not call.attempts or call.format is None:
+    if call.format is None:
         return report
 
     reported = None if call.settled is None else call.settled.tokens
@@ -99,6 +99,9 @@ def report_call(
         report.cost = cost_of(
             price, prompt=tokens.input, cached=tokens.cached, output=tokens.output
         )
+    if not report.counted or _is_rejected(exchange):
+        return report
+
     report.operation = call.format.name
     report.deployment = "" if deployed is None else deployed.deployment_id
     report.error = _error(exchange, call)
@@ -111,6 +114,27 @@ def report_call(
         if later_tokens > 0:
             report.time_per_output_token = (now - output.first_token_at) / later_tokens
     return report
+
+
+def _counts_here(exchange: Exchange, call: MeteredCall) -> bool:
+    """Return whether this gateway counts a call that several clusters may have seen.
+
+    The cluster that answers a call counts it. Any number of clusters may fail a call, so a failure
+    is counted by the gateway that the client is connected to.
+    """
+    status = exchange.status
+    fallback = call.fallback
+    declined = fallback is not None and (
+        fallback.declined or (fallback.peer_declined and status in fallback.statuses)
+    )
+    rejected_after_forward = exchange.forward is not None and _is_rejected(exchange)
+    if 200 <= status < 500 and not declined and not rejected_after_forward:
+        return exchange.forward is None
+    return exchange.mark is None
+
+
+def _is_rejected(exchange: Exchange) -> bool:
+    return exchange.reason is not None and 400 <= exchange.status < 500
 
 
 def _estimate(call: MeteredCall) -> TokenCounts:

@@ -250,7 +250,8 @@ def _has_reserved(cost: CallCost | None) -> bool:
 def _count_call(entry: Entry, into: TrafficCounts) -> None:
     """Count what a caller has had of an app, unless another cluster has done so."""
     reason, status = entry[_REASON], entry[_STATUS]
-    if entry[_FORWARD] is not None and reason is None:
+    report = entry[_REPORT]
+    if report is None and entry[_FORWARD] is not None and reason is None:
         return
     cost = entry[_COST]
     caller, _, units, prompt, cached, output, _ = _NO_COST if cost is None else cost
@@ -258,13 +259,14 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
         caller = UNKNOWN if reason in _UNKNOWN else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
     app_id = entry[_APP] or ""
-    numbers = [1, units or 0, prompt or 0, cached or 0, output or 0]
-    report = entry[_REPORT]
+    requests = 1 if report is None or report.counted else 0
+    numbers = [requests, units or 0, prompt or 0, cached or 0, output or 0]
     if report is None:
         into.call((app_id, caller, status, refused, ""), [*numbers, 0, 0])
         return
     numbers += [int(report.estimated), report.cost]
-    into.call((app_id, caller, status, refused, report.model), numbers)
+    if any(numbers):
+        into.call((app_id, caller, status, refused, report.model), numbers)
     if report.operation:
         histograms = into.model_histograms(labels_of(app_id, report))
         histograms.observe(report, entry[_DURATION], prompt, output)

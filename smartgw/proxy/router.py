@@ -742,6 +742,7 @@ class Router:
         if head.status not in fallback.statuses:
             return True
         told = parse(head.noted.get(headers.ANSWER), head.status)
+        fallback.peer_declined = exchange.forward is not None and told.declined
         if exchange.forward is not None and not told.declined:
             return True  # a 429 may be the peer's own limit, which must not be evaded
         pool = exchange.link

@@ -317,6 +317,32 @@ def test_a_peer_does_not_charge_for_a_failed_attempt(models: Models, failure: Be
     assert models.spent(hostname, "c2") == USED
 
 
+def test_usage_counts_each_call_once(models: Models) -> None:
+    expected: dict[str, tuple[int, int]] = {}
+    for apps, failure, status in (
+        (("far", "b"), refusing(429), 200),
+        (("nobody", "b"), refusing(503), 200),
+        (("far", "far"), refusing(503), 503),
+        (("far", "nobody"), refusing(429), 429),
+        (("far",), refusing(500), 500),
+        (("far",), refusing(400), 400),
+        (("far",), None, 200),
+    ):
+        hostname = models.catalog(*apps)
+        models.failing = {} if failure is None else {"far": failure}
+        assert models.route(hostname)[0] == status
+        expected[hostname.partition(".")[0]] = (1, USED if status == 200 else 0)
+
+    def counted() -> dict[str, tuple[int, int]]:
+        rows = json.loads(models.gateway.internal("/api/v3/usage?model=m&group_by=app")[1])["usage"]
+        found = {row["app_id"]: (row["calls"], row["input"]) for row in rows}
+        return {app: found[app] for app in expected if app in found}
+
+    # The peer answered the last call, so its earlier attempts are in the report by then.
+    wait_until(lambda: counted().keys() == expected.keys(), what="the usage of both clusters")
+    assert counted() == expected
+
+
 def test_a_peers_budget_is_not_evaded_by_fallback(models: Models) -> None:
     hostname = models.catalog("far", "b", day=120)
     assert models.route(hostname, max_tokens=20) == (200, ["far"])

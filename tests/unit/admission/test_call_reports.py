@@ -65,6 +65,8 @@ def report(
     exchange = SimpleNamespace(
         vhost=SimpleNamespace(app_id="chat"),
         routed=None,
+        forward=None,
+        mark=None,
         consumer=None,
         status=status,
         reason=reason,
