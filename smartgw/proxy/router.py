@@ -811,6 +811,8 @@ class Router:
         """Make later calls avoid the model server behind a host or a peer."""
         if pool is None or _fallback_of(exchange) is None or exchange.request.method != b"POST":
             return
+        if pool.cluster_id and home_of(exchange) is not None:
+            return  # the call could use only one of the peer's hosts
         key = _cooldown_key(exchange, remote=bool(pool.cluster_id))
         seconds = cooldown_seconds(retry_after, time.time())
         if self.cooldowns.start(key, pool.cluster_id or pool.host_id, seconds, self._loop.time()):

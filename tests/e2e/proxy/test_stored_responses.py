@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.calls.response_ids import parse_id
+from smartgw.calls.response_ids import parse_id, tag_of
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import Metered, stream
 from tests.support.federation import Federation
@@ -37,6 +37,9 @@ def model_server() -> Script:
         named = body.get("previous_response_id") if creates else in_path
         if named and named not in stored:
             connection.reply(b'{"error": {"code": "unknown_at_host"}}', "404 Not Found", JSON)
+            return
+        if body.get("input") == "busy":
+            connection.reply(b'{"error": {"code": "busy"}}', "429 Too Many Requests", JSON)
             return
         if creates:
             response = {
@@ -252,6 +255,46 @@ def test_no_other_host_gets_a_call_whose_home_is_gone(clusters: Federation) -> N
     put_catalog(clusters, "brittle", "spare")
     for client in (near, far):
         assert error_of(client.post("b", signed)) == (503, "response_unavailable")
+
+
+def test_a_call_waits_for_its_home_instead_of_falling_back(clusters: Federation) -> None:
+    """The home declines a call and cools down, and later restarts, while other hosts are free."""
+    server = model_server()
+    home = clusters.host("c2", "patient", server)
+    put(clusters, "patient", exposure="internal")
+    put_catalog(clusters, "waiting", "patient")
+    near, far = clients(clusters, "waiting")
+    signed = near.create("a")
+    clusters.host("c2", "patient", model_server())
+    put_catalog(clusters, "waiting", "patient", "spare")
+    for client in (near, far) * 4:
+        assert error_of(client.post("busy", signed, store=False)) == (429, "busy")
+        assert parsed(client.post("b", signed))["text"] == "ab"
+    clusters.leaves(home)
+    clusters.host("c2", "patient", server, host_id=home.host_id)
+    for client in (near, far) * 4:
+        assert parsed(client.post("b", signed))["text"] == "ab"
+
+
+def test_a_missing_home_does_not_cool_down_its_cluster(clusters: Federation) -> None:
+    home = clusters.host("c2", "missing", model_server())
+    put(clusters, "missing", exposure="internal")
+    put_catalog(clusters, "warm", "missing")
+    near = clients(clusters, "warm")[0]
+    signed = near.create("a")
+    clusters.host("c2", "missing", model_server())
+    clusters.host("c1", "reserve", model_server())
+    put(clusters, "reserve", exposure="internal")
+    deployments = [
+        {"id": "missing", "app": "missing"},
+        {"id": "r", "app": "reserve", "priority": 5},
+    ]
+    put(clusters, "warm", catalogue={"models": {"m": deployments}})
+    clusters.leaves(home)
+    assert error_of(near.post("b", signed)) == (503, "response_unavailable")
+    created = parse_id(near.create("a"))
+    assert created is not None
+    assert created.home.app == tag_of("missing")
 
 
 def session_server() -> Script:
