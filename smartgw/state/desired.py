@@ -31,6 +31,7 @@ from smartgw.state.records import (
     app_key,
     app_of_key,
     decode,
+    deployments_in,
     encode,
     names_in,
 )
@@ -680,7 +681,7 @@ class Draft:
             self._changed_tenants.add(key)
         if _is_suspended_tenant(before) != _is_suspended_tenant(after):
             self._changed_tenants.add(key)
-        self._count_deployments(deployments_of(before), deployments_of(after))
+        self._count_deployments(stored_deployments(key, old), stored_deployments(key, new))
         if _is_listed(after):
             self._listed.put(key, None)
         else:
@@ -763,6 +764,13 @@ def deployments_of(record: Record | None) -> frozenset[str]:
         return _NO_APPS
     models = record.terms.catalogue.models.values()
     return frozenset(one.app_id for some in models for one in some) - {record.app_id}
+
+
+def stored_deployments(key: str, stored: Stored | Skipped | None) -> frozenset[str]:
+    """Return `deployments_of` a stored record. An unreadable catalog still closes its apps."""
+    if isinstance(stored, Skipped) and (app_id := app_of_key(key)) is not None:
+        return deployments_in(stored.value) - {app_id}
+    return deployments_of(_record(stored))
 
 
 def _catalog_only_policy(app: App) -> AppPolicy:

@@ -4,7 +4,7 @@ Otherwise, editing a catalog would publish a model server without any key, and a
 to an app of the platform by dropping the deployment that it was granted.
 """
 
-from smartgw.state.desired import Desired, StateChange, deployments_of
+from smartgw.state.desired import Desired, StateChange, deployments_of, stored_deployments
 from smartgw.state.records import App, app_key
 
 
@@ -15,7 +15,7 @@ def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
     """
     dropped: set[str] = set()
     for key, record in change.items():
-        dropped |= deployments_of(desired.record(key)) - deployments_of(record)
+        dropped |= stored_deployments(key, desired.records.get(key)) - deployments_of(record)
     if not dropped:
         return {}
     after, _ = desired.after(change)

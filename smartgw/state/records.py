@@ -391,6 +391,16 @@ def names_in(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
     )
 
 
+def deployments_in(value: bytes) -> frozenset[str]:
+    """Return the deployed apps that can be recognized in a catalog that `decode` rejects."""
+    try:
+        record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
+        models = record["catalogue"]["models"].values()
+        return frozenset(check_app_id(one["app"]) for some in models for one in some)
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return frozenset()
+
+
 def enrolment_key(cluster: str, host_id: str) -> str:
     """Return the key of a host's enrolment. Host ids are unique within their cluster."""
     return f"{RecordKind.ENROLMENTS}.{cluster}.{host_id}"

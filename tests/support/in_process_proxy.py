@@ -87,6 +87,11 @@ class InProcessProxy:
         self._table.apply((host,), ())
         self.proxy.router.snapshot = self._table.snapshot
 
+    def put_update(self, update: AppUpdate) -> None:
+        """Apply an update from the shared state. The app keeps its hosts."""
+        self._table.register([update], ())
+        self.proxy.router.snapshot = self._table.publish()
+
     def put_key(self, name: str, *apps: str, secret: str = "x", **fields: Any) -> str:
         """Create or replace an API key, and return its text."""
         key_id = key_id_of(name)

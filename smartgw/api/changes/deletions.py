@@ -39,6 +39,12 @@ class Deletions:
             _refuse(self._references.to(desired.after(change)[0], app_ids))
             for app_id in app_ids:
                 self._check_closed(desired, app_id)
+                if desired.is_catalog_only(app_id) and self._is_announced(app_id):
+                    message = (
+                        f'Deleting app "{app_id}" with its last deployment would make its hosts '
+                        "public. Stop the hosts first, or retire the app instead."
+                    )
+                    raise ApiError(409, "would_open", message)
 
     def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
         """Return deletions of the released claims of the apps that a change deletes.
@@ -76,6 +82,11 @@ class Deletions:
                 'it with "callers": ["anyone"] first'
             )
             raise ApiError(409, "would_open", message)
+
+    def _is_announced(self, app_id: str) -> bool:
+        """Return whether hosts of this cluster would keep an app served without its record."""
+        serves_unregistered = self._gateway.settings.apps == "announced"
+        return serves_unregistered and any(app_id in host.apps for host in self._gateway.hosts())
 
     def _may_guard(self, desired: Desired, app_id: str) -> bool:
         """Return whether an unreadable record closes an app that has hosts in this cluster."""

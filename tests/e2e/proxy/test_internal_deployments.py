@@ -101,6 +101,14 @@ def test_an_unregistered_app_is_closed_before_and_after(platform: Platform, how:
     assert platform.done("GET", f"apps/{app}")["exposure"] == "internal"
 
 
+def test_deleting_an_app_with_its_catalog_does_not_open_its_hosts(platform: Platform) -> None:
+    """14.3: without both records, the hosts would be served as an unregistered app."""
+    platform.cluster.host(serve, "doomed")
+    platform.done("POST", "changes?wait=60", {"apps": {"doomed": {}, "last": catalog("doomed")}})
+    refused = platform.call("POST", "changes", {"delete": ["apps/doomed", "apps/last"]})
+    assert refused.outcome == (409, "would_open")
+
+
 def test_a_tenant_neither_closes_nor_opens_an_app_of_others(platform: Platform) -> None:
     """13.14, 16.16: naming an app is rejected, and dropping a granted deployment opens nothing."""
     platform.done("PUT", "tenants/acme", {})

@@ -6,11 +6,14 @@ import pytest
 
 from smartgw.apart.portion import Portion
 from smartgw.callers.terms import read_terms
+from smartgw.routing.forward_tokens import ForwardToken, TokenKind
 from smartgw.routing.table import AppUpdate, RoutingTable
+from smartgw.rules.document import SomeHosts
 from smartgw.state.catalog_bypass import find_bypasses
-from smartgw.state.desired import Desired
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.exposure import keep_internal
 from smartgw.state.records import App, app_key, decode, encode
+from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 
 def app(app_id: str, *deployed: str, tenant: str | None = None, **terms: Any) -> App:
@@ -54,6 +57,49 @@ def test_a_deployment_does_not_register_an_app() -> None:
 def test_the_exposure_is_stored(exposure: str) -> None:
     record = app("gpu", exposure=exposure, protocol="llm")
     assert decode(app_key("gpu"), encode(record)) == record
+
+
+def test_an_unreadable_catalog_still_closes_its_apps() -> None:
+    newer = encode(app("one", "gpu")).replace(b'"v":2', b'"v":99')
+    draft = Draft(Desired())
+    draft.take(KeyValueEntry(app_key("one"), newer, revision=1, time=0.0))
+    desired, difference = draft.done(1, "bucket")
+    assert desired.app("one") is None
+    assert desired.is_internal("gpu")
+    assert "gpu" in difference.apps
+
+
+@pytest.mark.parametrize(
+    ("by_route", "deployment", "outcome"),
+    [(False, None, "no_upstream"), (True, None, "no_upstream"), (True, b"gpu", ADMITTED)],
+)
+async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
+    by_route: bool, deployment: bytes | None, outcome: str
+) -> None:
+    """A peer that has not heard of the catalog yet may still forward other requests."""
+    gateway = InProcessProxy()
+    gateway.put_app("gpu")
+    update = state(app("one", "gpu"), app("gpu")).update("gpu")
+    assert isinstance(update, AppUpdate)
+    gateway.put_update(update)
+    exchange = gateway.exchange("gpu")
+    exchange.mark = ForwardToken(
+        sender="c2",
+        audience="c1",
+        kind=TokenKind.FAILOVER,
+        client="192.0.2.1",
+        scheme=b"https",
+        app_id="gpu",
+        epoch="",
+        time_ms=0,
+        remaining_ms=30_000,
+        counter=1,
+        hosts=SomeHosts() if by_route else None,
+    )
+    if deployment is not None:
+        gateway.proxy.filters.catalogues.receive(exchange, exchange.mark, deployment)
+    gateway.proxy.accept(exchange)
+    assert await gateway.outcome(exchange) == outcome
 
 
 def test_a_remote_gateway_closes_an_app_whose_catalog_it_cannot_see() -> None:
