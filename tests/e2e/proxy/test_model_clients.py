@@ -53,7 +53,7 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
 
 @pytest.fixture(scope="module")
 def host(metered: Metered) -> Host:
-    return metered.app(serve, callers=["anyone", "keys"])
+    return metered.app(serve, callers=["anyone", "keys"], exposure="public")
 
 
 def catalog(metered: Metered, host: Host, **record: Any) -> str:
