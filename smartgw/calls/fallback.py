@@ -87,7 +87,8 @@ class Fallback:
         repeatable: another server may get the call after one has received it.
         statuses: the statuses after which another server is tried.
         count: how often the call has moved to another host, deployment or cluster.
-        moved: the call has left the deployment that it was first planned for.
+        left: the deployments that the call has moved away from.
+        revisits: the call has been given its one chance to return to servers that it has left.
         failure: why the first deployment that had hosts could not be reached, or None.
         saved: the last error response of a model server, or None.
         reading: `saved` while its body is still arriving, else None.
@@ -102,13 +103,14 @@ class Fallback:
         "count",
         "declined",
         "failure",
-        "moved",
+        "left",
         "peer_declined",
         "reading",
         "repeatable",
         "replayed",
         "reset",
         "reset_locally",
+        "revisits",
         "saved",
         "statuses",
     )
@@ -117,7 +119,8 @@ class Fallback:
         self.repeatable = False
         self.statuses = DECLINED
         self.count = 0
-        self.moved = False
+        self.left: list[DeployedCall] = []
+        self.revisits = False
         self.failure: Reason | None = None
         self.saved: SavedResponse | None = None
         self.reading: SavedResponse | None = None

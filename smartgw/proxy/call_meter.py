@@ -350,7 +350,7 @@ class CallMeter:
 
     def reserve(self, exchange: Exchange, call: MeteredCall) -> bool:
         """Charge a call before a host gets it. Return False if it waits, or was refused."""
-        if call.fallback is not None and call.fallback.moved:
+        if call.fallback is not None and call.fallback.left:
             try:
                 self._plan_again(exchange, call)
             except BadCall as error:

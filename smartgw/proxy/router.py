@@ -783,6 +783,8 @@ class Router:
         if fallback is None or exchange.sent is _NONE or not fallback.follows(reason):
             return False
         self._cool_down(exchange, exchange.link)
+        if fallback.repeatable and fallback.count and not fallback.revisits:
+            _revisit(exchange, fallback)
         if not self._take_retry(exchange, fallback):
             return False
         self._count_fallback(fallback, FallbackCause.RESET)
@@ -896,8 +898,9 @@ class Router:
             return
         if fallback.failure is None and reason is not Reason.NO_UPSTREAM:
             fallback.failure = reason
-        if upstreams.next_deployment(exchange.routed):
-            fallback.moved = True
+        deployed = _deployed(exchange)
+        if deployed is not None and upstreams.next_deployment(exchange.routed):
+            fallback.left.append(deployed)
             self._next_upstream(exchange)
         elif fallback.saved is not None:
             self._replay(exchange, fallback, fallback.saved)
@@ -1133,6 +1136,18 @@ def _may_have_run(exchange: Exchange) -> bool:
 
 def _deployed(exchange: Exchange) -> DeployedCall | None:
     return None if exchange.routed is None else exchange.routed.deployed
+
+
+def _revisit(exchange: Exchange, fallback: Fallback) -> None:
+    """Let a dropped call return to the servers that it has left.
+
+    In a rolling restart, a server goes down just after the previous one has come back.
+    """
+    fallback.revisits = True
+    exchange.tried = None
+    deployed = _deployed(exchange)
+    if deployed is not None:
+        deployed.others = [*deployed.others, *fallback.left]
 
 
 def _cooldown_key(exchange: Exchange, *, remote: bool) -> CooldownKey:

@@ -416,6 +416,7 @@ def test_fields_of_the_access_log_are_described() -> None:
         (None, None, None, None, None, None, 0),
         "",
         "",
+        None,
     )
     line, _ = Formatter().lines([entry], 0.0)
     assert named(section("operations.md", "## The access log")) == list(json.loads(line))

@@ -173,6 +173,23 @@ def test_a_restarting_server_loses_no_call(models: Models, first: str, failure: 
     assert models.received[-1][1]["prompt"] == prompt
 
 
+@pytest.mark.parametrize("apps", [("a", "b"), ("pair",)])
+def test_a_call_survives_two_servers_restarting_in_turn(
+    models: Models, apps: tuple[str, ...]
+) -> None:
+    def restart_in_turn(connection: Connection) -> None:
+        if len(models.received) == 1:
+            refusing(503)(connection)
+        else:
+            models.failing.clear()
+            connection.reset()
+
+    models.failing = dict.fromkeys(HOSTS, restart_in_turn)
+    status, (first, second, third) = models.route(models.catalog(*apps))
+    assert status == 200
+    assert first == third != second
+
+
 def test_all_hosts_of_a_deployment_come_before_the_next_one(models: Models) -> None:
     hostname = models.catalog("pair", "b")
     models.failing = {"pair-1": refusing(503), "pair-2": refusing(503)}
