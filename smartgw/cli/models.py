@@ -50,7 +50,7 @@ examples:
 """
 ARGUMENTS = GATEWAY
 _SHARED_CACHE = (
-    "Note: tenants that share a host also share its prompt cache, unless the engine supports\n"
+    "Note: tenants that share a host also share its prompt cache, unless the engine supports "
     "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/models.md)."
 )
 _OPTION = re.compile(r",([a-z_.]+)=")

@@ -463,7 +463,7 @@ class CallMeter:
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
-            if head.status >= _REDIRECT or head.length == 0:
+            if head.status >= _REDIRECT or (done and not payload):
                 call.model_list = None
             elif not done and head.length >= 0:
                 head.length = CHUNKED

@@ -93,7 +93,7 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
         assert b"[DONE]" in answer.body
         assert b"salt" not in far.requests[-1].head + far.requests[-1].body
         # Without the protocol `llm`, only the host protects the account.
-        metered.put(app)
+        metered.put(app, exposure="public")
         answer = gateway.ask(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
         assert answer.body == LARGE
         assert not answer.all("set-cookie") + answer.all("openai-organization")

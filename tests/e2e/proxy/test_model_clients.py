@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from smartgw.calls.model_list import MAX_BYTES
+from smartgw.cli import main
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, Metered, stream
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
@@ -118,6 +119,19 @@ def test_a_client_cannot_choose_its_salt(metered: Metered, host: Host) -> None:
         assert request.one("x-smartgw-salt-length") != "1"
     nested = post(metered, app, {"extra_body": {"cacheSalt": "mine"}})
     assert "`extra_body` must not contain `cache_salt`" in message(nested)
+
+
+def test_models_set_says_that_some_engines_share_their_cache(
+    metered: Metered,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """13.19: the gateway cannot tell which engine a host runs."""
+    monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{metered.gateway.internal_port}")
+    monkeypatch.setenv("SMARTGW_TOKEN", metered.gateway.operator_token())
+    assert main(["models", "set", metered.cluster.new_app(), "m", "gpu=llama"]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "share its prompt cache, unless the engine supports cache_salt." in output
 
 
 def test_error_messages_give_the_reason_with_actual_values(metered: Metered, host: Host) -> None:
