@@ -1,10 +1,12 @@
 """Estimates the output tokens that have passed, for answers without usage (contract 14.16)."""
 
 import re
-import time
+from collections.abc import Callable
 from typing import Final
 
 from smartgw.calls.operations import EventStyle
+
+Clock = Callable[[], float]
 
 _BATCH: Final = 8_192
 """Bytes that are collected before a scan. A shorter answer with usage is never scanned."""
@@ -34,19 +36,19 @@ class OutputCounter:
     Attributes:
         pieces: the nonempty strings of generated text. Each is at least one token.
         tokens: the estimated number of tokens in them.
-        first_token_at: `time.monotonic()` when a stream's first generated text arrived, or None.
+        first_token_at: the time of `clock` when a stream's first generated text arrived, or None.
     """
 
     __slots__ = (
-        *("_awaits_text", "_buffer", "_last_name", "_last_text", "_pattern", "_tail"),
+        *("_buffer", "_clock", "_last_name", "_last_text", "_pattern", "_tail"),
         *("first_token_at", "pieces", "tokens"),
     )
 
-    def __init__(self, style: EventStyle, *, streamed: bool) -> None:
+    def __init__(self, style: EventStyle, *, streamed: bool, clock: Clock | None = None) -> None:
         self.pieces = 0
         self.tokens = 0
         self.first_token_at: float | None = None
-        self._awaits_text = streamed
+        self._clock = clock if streamed else None
         self._tail = b""
         self._pattern = _DELTA if streamed and style is EventStyle.RESPONSES else _TEXT
         self._buffer = bytearray()
@@ -55,8 +57,8 @@ class OutputCounter:
 
     def feed(self, payload: bytes) -> None:
         """Take the next part of the answer."""
-        if self._awaits_text:
-            self._find_first_token(payload)
+        if self.first_token_at is None and self._clock is not None and self._has_text(payload):
+            self.first_token_at = self._clock()
         self._buffer.extend(payload)
         if len(self._buffer) >= _BATCH:
             self._scan(final=False)
@@ -65,15 +67,11 @@ class OutputCounter:
         """Count everything that has passed."""
         self._scan(final=True)
 
-    def _find_first_token(self, payload: bytes) -> None:
+    def _has_text(self, payload: bytes) -> bool:
         # Servers send the role, pings and other events without text before the prompt is processed.
         data = self._tail + payload
         self._tail = data[-_MAX_KEY:]
-        for match in self._pattern.finditer(data):
-            if match[2]:
-                self.first_token_at = time.monotonic()
-                self._awaits_text = False
-                return
+        return any(match[2] for match in self._pattern.finditer(data))
 
     def _scan(self, *, final: bool) -> None:
         data = bytes(self._buffer)

@@ -9,7 +9,7 @@ from smartgw.callers.terms import CAPS, TokenWeights
 from smartgw.calls.event_stream import EventStream
 from smartgw.calls.member_reader import MemberReader
 from smartgw.calls.operations import CallFormat, EventStyle
-from smartgw.calls.output_counter import OutputCounter
+from smartgw.calls.output_counter import Clock, OutputCounter
 from smartgw.calls.plan import cost
 
 _USAGE: Final = (b"usage",)
@@ -83,12 +83,19 @@ class UsageReader:
         output: counts the generated text. None if the format has no output.
     """
 
-    def __init__(self, call: CallFormat, *, streamed: bool, hides: bool = False) -> None:
-        """`hides`: keep the event from the client that has nothing but usage."""
+    def __init__(
+        self, call: CallFormat, *, streamed: bool, hides: bool = False, clock: Clock | None = None
+    ) -> None:
+        """`hides`: keep the event from the client that has nothing but usage.
+
+        `clock` times the first token of a stream.
+        """
         self.ended = False
         self.told = False
         self.known: TokenCounts | None = None
-        self.output = OutputCounter(call.style, streamed=streamed) if call.output else None
+        self.output = (
+            OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
+        )
         self._valid = False
         self._call = call
         self._merged: dict[str, object] = {}

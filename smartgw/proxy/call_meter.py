@@ -454,7 +454,9 @@ class CallMeter:
             kind = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
             streamed = kind.strip().lower() == _EVENTS
             hides = made is not None and made.hides_usage
-            call.usage = UsageReader(call.format, streamed=streamed, hides=hides)
+            call.usage = UsageReader(
+                call.format, streamed=streamed, hides=hides, clock=time.monotonic
+            )
             if made is not None and made.asks_cap:
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (made.cap or 0))
             if hides and streamed and not done and head.length >= 0:

@@ -1,7 +1,5 @@
 """Groups stored usage into a report, and formats the report as CSV (contract 14.22)."""
 
-import csv
-import io
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -85,9 +83,7 @@ def csv_line(cells: Iterable[Cell]) -> str:
     Callers choose their token subjects and model names, so text that would start a formula gets
     a leading apostrophe, as OWASP recommends.
     """
-    buffer = io.StringIO()
-    csv.writer(buffer).writerow(map(_csv_cell, cells))
-    return buffer.getvalue()
+    return ",".join(map(_csv_cell, cells)) + "\r\n"
 
 
 def _csv_cell(cell: Cell) -> str:
@@ -97,4 +93,7 @@ def _csv_cell(cell: Cell) -> str:
         return str(cell)
     if not cell.isprintable():
         cell = "".join(char if char.isprintable() else "?" for char in cell)
-    return _FORMULA.sub("'", cell)
+    cell = _FORMULA.sub("'", cell)
+    if "," in cell or '"' in cell:
+        return '"' + cell.replace('"', '""') + '"'
+    return cell

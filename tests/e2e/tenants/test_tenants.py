@@ -106,7 +106,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             told = one.call(platform, theirs, bearer)
             if one.about == "platform":
                 assert told.outcome == (403, "not_allowed"), one.name
-            elif str(one.name).startswith("list_"):
+            elif str(one.name).startswith("list_") or one.name == "usage":
                 assert told.status == 200, one.name
                 assert "rival" not in str(told.body), one.name
             else:

@@ -2,7 +2,6 @@
 
 import csv
 import pickle
-import time
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any, cast
@@ -56,11 +55,9 @@ def report(
     call = MeteredCall(terms, chat, None)
     call.model = model
     call.attempts = 1
-    call.usage = UsageReader(chat, streamed=True)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(time, "monotonic", lambda: 12.0)
-        for event in events:
-            call.passing(event)
+    call.usage = UsageReader(chat, streamed=True, clock=lambda: 12.0)
+    for event in events:
+        call.passing(event)
     call.settle(status)
     exchange = SimpleNamespace(
         vhost=SimpleNamespace(app_id="chat"),
@@ -130,12 +127,13 @@ def test_invented_names_are_limited() -> None:
     ],
 )
 def test_the_first_token_is_the_first_text(style: EventStyle, before: bytes, text: bytes) -> None:
-    counter = OutputCounter(style, streamed=True)
+    counter = OutputCounter(style, streamed=True, clock=[2.0, 1.0].pop)
     for byte in before + text[:-1]:
         counter.feed(bytes([byte]))
     assert [counter.first_token_at] == [None]
     counter.feed(text[-1:])
-    assert counter.first_token_at is not None
+    counter.feed(text)
+    assert counter.first_token_at == 1.0
 
 
 @pytest.mark.parametrize(
