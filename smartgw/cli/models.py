@@ -118,9 +118,10 @@ def _access_notes(
             answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
         except CommandError:
             break  # The model has been saved, so the command has succeeded.
-        if answer.status != 200:
+        if answer.status not in (200, 404):
             continue
-        if answer.body.get("internal"):
+        # An app without a record cannot have been opened.
+        if answer.status == 404 or answer.body.get("internal"):
             yield f'App "{app_id}" is internal: outside callers reach it only through a catalog.'
         else:
             yield f"""Warning: app "{app_id}" is public, so the catalog does not protect it."""

@@ -48,6 +48,7 @@ def follow_model_quickstart(demo: Demo, use_key: Callable[[str], None] = lambda 
     try:
         typed = [demo.type(line) for line in shell(read(PAGE))]
         assert [code for code, _ in typed] == [0, 0, 0], typed
+        assert '"qwen-gpu" is internal' in typed[0][1]
         key = typed[-1][1].split()[0]
         # Until the gateway has applied the catalog, it does not require a key.
         wait_until(lambda: status("") == 401, within=60, what="a key is required")
