@@ -69,7 +69,8 @@ def run(args: argparse.Namespace) -> int:
 def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
     """Yield the report as a table, without the columns that would say nothing."""
     rows = report["usage"]
-    hidden = {name for name in ("cached", "estimated", "cost") if not _is_used(rows, name)}
+    hidden = {name for name in ("refusals", "estimated", "cost") if not _is_used(rows, name)}
+    hidden.add("cached")  # to fit 80 columns; CSV and JSON have it
     if not grouped and not _is_used(rows, "model"):
         hidden.add("model")
     if not grouped and len({row.get("tenant") for row in rows} - {""}) <= 1:
