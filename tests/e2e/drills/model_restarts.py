@@ -1,0 +1,204 @@
+"""Restarts two llama-server processes in turn under load from OpenAI's client.
+
+One server is behind a sidecar and the other behind a tunnel. They serve one model as two
+deployments, and another model as two hosts of one deployment. Run it with
+`python -m tests.e2e.drills.model_restarts [ROUNDS]`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from smartgw.demo.cluster import BASE_DOMAIN
+from tests.e2e.drills.beside import Beside, Program
+from tests.e2e.drills.model_clients import install
+from tests.e2e.drills.models import register
+from tests.support.gateway import wait_until
+from tests.support.paths import DATA_DIR
+from tests.support.servers import free_port
+
+CATALOG = "team"
+MODELS = {
+    "two-deployments": [{"id": "direct", "app": "direct"}, {"id": "tunnel", "app": "tunnel"}],
+    "two-hosts": [{"id": "both", "app": "both"}],
+}
+CALLS_PER_STEP = 8
+STEP_TIMEOUT = 60.0
+GRACE_PERIOD = 3.0
+
+Record = dict[str, Any]
+
+
+class ModelServer:
+    """A llama-server process that always listens on the same port."""
+
+    def __init__(self, beside: Beside, host_id: str, model_file: Path) -> None:
+        self.host_id = host_id
+        self.port = free_port()
+        self._beside = beside
+        self._command = ["llama-server", "--model", str(model_file), "--port", str(self.port)]
+        self._command += ["--threads", "1", "--parallel", "4", "--ctx-size", "4096"]
+        self.start()
+
+    def start(self) -> None:
+        self._program = self._beside.start(self._command).listens(self.port)
+
+    def stop(self, how: signal.Signals) -> None:
+        """Stop the server as a supervisor does, with SIGKILL after a grace period."""
+        self._program.process.send_signal(how)
+        # After SIGTERM, llama-server neither finishes the calls in progress nor exits.
+        with suppress(subprocess.TimeoutExpired):
+            self._program.process.wait(GRACE_PERIOD)
+        self._beside.end(self._program)
+
+
+class JsonLines:
+    """A file of JSON lines that another process is writing."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset = 0
+        self._records: list[Record] = []
+
+    def read(self) -> list[Record]:
+        """Return all complete lines so far."""
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            for line in file.read().split(b"\n")[:-1]:
+                self._offset += len(line) + 1
+                self._records.append(json.loads(line))
+        return list(self._records)
+
+
+def operate(beside: Beside, *words: str) -> str:
+    done = beside.smartgw(*words)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def join_by_tunnel(beside: Beside, server: ModelServer) -> None:
+    printed = operate(beside, "enrol", "--token", "--app", "tunnel", "--app", "both")
+    join = re.search(r"--join=\S+", printed)
+    assert join is not None, printed
+    command = [sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{server.port}/v1"]
+    command += [join[0], "--id", server.host_id, "--key", str(beside.folder / "tunnel.seed")]
+    command += ["--gateway-ca", str(beside.folder / "demo/ca.pem")]
+    beside.start(command).says("accepted this host's tunnel")
+
+
+class Load:
+    """The clients' results and the gateway's access log."""
+
+    def __init__(self, clients: Program, access_log: Path) -> None:
+        self._clients = clients
+        self._calls = JsonLines(clients.log)
+        self._access_log = JsonLines(access_log)
+
+    def calls(self) -> list[Record]:
+        assert self._clients.process.poll() is None, self._clients.printed()[-2000:]
+        return self._calls.read()
+
+    def logged(self) -> list[Record]:
+        return [one for one in self._access_log.read() if one["app_id"] == CATALOG]
+
+    def wait_for(self, server: ModelServer) -> None:
+        """Wait until a server has answered more calls for each model."""
+        before = len(self.logged())
+
+        def served() -> bool:
+            answered = Counter(
+                one["route"]
+                for one in self.logged()[before:]
+                if one["host_id"] == server.host_id and one["status"] == 200
+            )
+            return all(answered[model] >= CALLS_PER_STEP for model in MODELS)
+
+        wait_until(
+            served, within=STEP_TIMEOUT, what=lambda: f"{server.host_id}: {self.calls()[-6:]}"
+        )
+
+
+def verify(load: Load) -> str:
+    """Check every call that has ended so far, and return a summary."""
+    calls = load.calls()
+    failed = [call for call in calls if call["error"]]
+    # A call has an id once the client has received the head of a successful response.
+    unexpected = [call for call in failed if call["mode"] == "plain" or call["id"] is None]
+    errors = [one for one in load.logged() if one["status"] != 200]
+    assert not unexpected, f"{len(unexpected)} calls failed: {unexpected[:5]}, logged: {errors[:5]}"
+
+    ids = {call["id"] for call in calls}
+    wait_until(lambda: ids <= {one["request_id"] for one in load.logged()}, what="the access log")
+    logged = {one["request_id"]: one for one in load.logged()}
+    # All calls are alike, so this is also the usage of streams that did not ask for it.
+    (usage,) = {tuple(call["usage"]) for call in calls if call["usage"]}
+    for call in calls:
+        entry = logged[call["id"]]
+        if call["error"]:
+            assert 0 < entry["units"] <= entry["reserved"], entry
+        else:
+            assert (entry["input"], entry["output"]) == usage, entry
+            assert entry["units"] == sum(usage), entry
+    complete = len(calls) - len(failed)
+    return (
+        f"{complete:,} complete calls were charged the {complete * sum(usage):,} tokens that the "
+        f"servers reported; {len(failed)} streams were cut after they had begun"
+    )
+
+
+def run(beside: Beside, rounds: int) -> str:
+    environment = install(beside.folder / "packages", "openai", "gguf")
+    model_file = beside.folder / "model.gguf"
+    write_model = [sys.executable, str(DATA_DIR / "models/tiny_model.py"), str(model_file)]
+    subprocess.run(write_model, env=environment, check=True)
+
+    direct = ModelServer(beside, "gpu-direct", model_file)
+    tunneled = ModelServer(beside, "gpu-tunnel", model_file)
+    beside.host("direct", direct.port, "--app", "both", "--id", direct.host_id)
+    join_by_tunnel(beside, tunneled)
+    register(
+        beside,
+        CATALOG,
+        MODELS,
+        limit=1_000_000,
+        budget=dict.fromkeys(("app", "caller"), 1_000_000_000),
+    )
+    operate(beside, "apps", "set", CATALOG, "--callers", "keys")
+    key = operate(beside, "keys", "create", "--app", CATALOG).split()[0]
+
+    cluster = beside.facts["clusters"][0]
+    command = [sys.executable, str(DATA_DIR / "models/load.py"), f"http://{cluster['http']}/v1"]
+    clients = beside.start([*command, f"{CATALOG}.{BASE_DOMAIN}", key, *MODELS], environment)
+    load = Load(clients, beside.folder / "demo" / f"{cluster['id']}-access.log")
+    load.wait_for(direct)
+    load.wait_for(tunneled)
+    for how in (signal.SIGTERM, signal.SIGKILL) * rounds:
+        for server, other in ((direct, tunneled), (tunneled, direct)):
+            server.stop(how)
+            load.wait_for(other)
+            server.start()
+            load.wait_for(server)
+            print(f"{how.name} to {server.host_id}: {verify(load)}", flush=True)
+    return f"{4 * rounds} restarts: {verify(load)}"
+
+
+def main(rounds: int = 3) -> None:
+    if shutil.which("llama-server") is None:
+        print("skipped: llama-server is not installed")
+        return
+    with tempfile.TemporaryDirectory() as folder, Beside(Path(folder), "--clusters", "1") as beside:
+        print(run(beside, rounds))
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
