@@ -190,6 +190,30 @@ def test_a_call_survives_two_servers_restarting_in_turn(
     assert first == third != second
 
 
+@pytest.mark.parametrize("apps", [("a", "b"), ("a", "far"), ("far", "b"), ("pair",)], ids="+".join)
+def test_a_call_survives_a_rolling_restart(models: Models, apps: tuple[str, ...]) -> None:
+    def drop_and_recover(connection: Connection) -> None:
+        del models.failing[models.received[-1][0]]
+        connection.reset()
+
+    hostname = models.catalog(*apps)
+    models.failing = dict.fromkeys(HOSTS, drop_and_recover)
+    status, hosts = models.route(hostname)
+    assert status == 200
+    first, second, third = hosts
+    assert first == third != second
+
+
+@pytest.mark.parametrize("apps", [("a", "b"), ("pair",)], ids="+".join)
+def test_a_call_that_every_server_drops_returns_only_once(
+    models: Models, apps: tuple[str, ...]
+) -> None:
+    hostname = models.catalog(*apps)
+    models.failing = dict.fromkeys(HOSTS, Connection.reset)
+    status, hosts = models.route(hostname)
+    assert (status, len(hosts)) == (502, 3)
+
+
 def test_all_hosts_of_a_deployment_come_before_the_next_one(models: Models) -> None:
     hostname = models.catalog("pair", "b")
     models.failing = {"pair-1": refusing(503), "pair-2": refusing(503)}
