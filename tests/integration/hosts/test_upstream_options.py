@@ -166,12 +166,16 @@ def test_a_host_is_ready_while_any_of_its_servers_is_up() -> None:
     header = "x-smartgw-deployment: canary\r\n"
     loading = each(lambda connection, _: connection.reply(b"", "503 Loading"))
     reported: list[bool] = []
-    with closing(Upstream(loading)) as app, closing(Upstream(loading)) as canary, sidecar(
-        app.port,
-        provider=Provider(read_app_address(app.address), check="/healthz"),
-        deployments={"canary": canary.address},
-        on_app=reported.append,
-    ) as running:
+    with (
+        closing(Upstream(loading)) as app,
+        closing(Upstream(loading)) as canary,
+        sidecar(
+            app.port,
+            provider=Provider(read_app_address(app.address), check="/healthz"),
+            deployments={"canary": canary.address},
+            on_app=reported.append,
+        ) as running,
+    ):
         wait_until(lambda: reported and not reported[-1])
         canary.script = serve
         wait_until(lambda: reported[-1] and get(running, headers=header) == 200)
