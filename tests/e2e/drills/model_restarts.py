@@ -156,6 +156,23 @@ def verify(load: Load) -> str:
     )
 
 
+def verify_usage_report(beside: Beside, load: Load) -> None:
+    """Wait until `smartgw usage` shows exactly what the access log shows."""
+    columns = ("units", "input", "output")
+
+    def totals(rows: list[Record]) -> list[int]:
+        return [sum(row.get(column) or 0 for row in rows) for column in columns]
+
+    def reported() -> list[int]:
+        return totals(json.loads(operate(beside, "usage", "--app", CATALOG, "--json"))["usage"])
+
+    wait_until(
+        lambda: reported() == totals(load.logged()),
+        within=STEP_TIMEOUT,
+        what=lambda: f"{columns}: {reported()} reported, {totals(load.logged())} logged",
+    )
+
+
 def run(beside: Beside, rounds: int) -> str:
     environment = install(beside.folder / "packages", "openai", "gguf")
     model_file = beside.folder / "model.gguf"
@@ -189,7 +206,10 @@ def run(beside: Beside, rounds: int) -> str:
             server.start()
             load.wait_for(server)
             print(f"{how.name} to {server.host_id}: {verify(load)}", flush=True)
-    return f"{4 * rounds} restarts: {verify(load)}"
+    summary = verify(load)
+    beside.end(clients)
+    verify_usage_report(beside, load)
+    return f"{4 * rounds} restarts: {summary}"
 
 
 def main(rounds: int = 3) -> None:
