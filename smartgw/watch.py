@@ -495,6 +495,7 @@ class ProblemWatch:
             peers=view.failover and bool(view.peers),
             duplicates=gateway.duplicates(),
             missed=filter(needs_hosts, self.traffic.missed()),
+            catalog_only=lambda app_id: desired is not None and desired.is_catalog_only(app_id),
         )
 
     def _around(self, now: float) -> Iterator[PartFault]:

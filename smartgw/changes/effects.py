@@ -1,8 +1,11 @@
 """Says which of the gateway's errors a changed record can cause (contract 17.8)."""
 
+from dataclasses import replace
 from typing import Final
 
+from smartgw.callers.terms import AppTerms
 from smartgw.errors import Reason
+from smartgw.models.catalogue import Catalogue
 from smartgw.problems.regressions import ROUTING_ERRORS, AppChange
 from smartgw.state.desired import Desired
 from smartgw.state.records import App, app_of_key
@@ -60,7 +63,7 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
     if new is None or not set(old.claims) <= set(new.claims):
         reasons.add(Reason.UNKNOWN_HOST)
     new = new or App(app_id)
-    if new.terms != old.terms:
+    if _may_reject_more(old.terms, new.terms):
         reasons.update(_BY_TERMS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
@@ -70,3 +73,28 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
         return None
     names = old.claims if Reason.UNKNOWN_HOST in reasons else ()
     return AppChange(app_id, generation, frozenset(reasons), names)
+
+
+def _may_reject_more(old: AppTerms | None, new: AppTerms | None) -> bool:
+    """Return whether new access settings can reject a request that the old ones accepted."""
+    if old is None or new is None:
+        return old != new
+    if old.catalogue is not None and new.catalogue is not None:
+        if _affects_existing_models(old.catalogue, new.catalogue):
+            return True
+        new = replace(new, catalogue=old.catalogue)
+    if old.llm is not None and new.llm is not None:
+        # Prices appear only in usage reports.
+        new = replace(new, llm=replace(new.llm, prices=old.llm.prices))
+    return old != new
+
+
+def _affects_existing_models(old: Catalogue, new: Catalogue) -> bool:
+    """Return whether a model was removed, or its calls are now validated or charged differently."""
+    if old.default is not None and old.default != new.default:
+        return True
+    return any(
+        model not in new.models
+        or [one.llm for one in deployments] != [one.llm for one in new.models[model]]
+        for model, deployments in old.models.items()
+    )

@@ -6,6 +6,7 @@ others are looked at in steps.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Final
 
@@ -54,6 +55,8 @@ _HOST_FIX: Final = (
 )
 
 Owns = Callable[[str], bool]
+_Effect = Callable[[Sequence[str], bool], str]
+"""Describes the effect of apps without a host, given whether this cluster owns them."""
 
 
 class HostWatch:
@@ -142,6 +145,7 @@ class HostWatch:
         peers: bool,
         duplicates: Iterable[tuple[str, str]] = (),
         missed: Iterable[str] = (),
+        catalog_only: Callable[[str], bool] = lambda _: False,
     ) -> Iterator[PartFault | None]:
         """Yield the faults of hosts and apps, and None between steps. Hosts may change meanwhile.
 
@@ -152,7 +156,9 @@ class HostWatch:
             peers: other clusters can answer reads.
             duplicates: hosts with two processes, and the address of the older one.
             missed: apps whose recent requests found no host.
+            catalog_only: whether an app is reached only as a deployment of a catalog.
         """
+        without_host = partial(_without_host, peers=peers, catalog_only=catalog_only)
         for host_id, address in duplicates:
             facts: dict[str, object] = {"host": host_id, "address": address.partition("://")[2]}
             yield PartFault(ProblemId.HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, host_id))
@@ -174,7 +180,7 @@ class HostWatch:
             if reason in _UNTRUSTED:
                 yield _untrusted(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._lost(reason, lost, explained, owns, peers)
+                yield from self._lost(reason, lost, explained, owns, without_host)
         down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
         for some in _in_steps(list(self._unserved)):
             for app_id in some:
@@ -188,7 +194,7 @@ class HostWatch:
                     down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
             yield None
         for (_, severe), (last, apps) in down.items():
-            yield self._down(last, sorted(apps), severe=severe, peers=peers)
+            yield self._down(last, sorted(apps), without_host, severe=severe)
         # Only its requests show an app that never had a host here, or none since the last start.
         self._missed = {
             app_id: self._missed.get(app_id, now)
@@ -197,7 +203,7 @@ class HostWatch:
         }
         late = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
         if never := sorted(app_id for app_id in late if expected(app_id) and owns(app_id)):
-            yield self._never_served(never, peers=peers)
+            yield self._never_served(never, without_host, peers=peers)
 
     def _apps_of(self, host_id: str) -> Sequence[str]:
         known = self._hosts.get(host_id)
@@ -213,7 +219,7 @@ class HostWatch:
         records: Sequence[HostRecord],
         explained: set[str],
         owns: Owns,
-        peers: bool,
+        without_host: _Effect,
     ) -> Iterator[PartFault | None]:
         """Yield one fault for all hosts with one reason, and add their apps to `explained`.
 
@@ -234,7 +240,9 @@ class HostWatch:
                 severe = severe or any(map(owns, found))
                 yield None
             severity = Severity.CRITICAL if severe else Severity.WARNING
-            facts: dict[str, object] = {"effect": self._effect(apps, down, severe, peers)}
+            facts: dict[str, object] = {
+                "effect": without_host(down, severe) if down else self._no_effect(apps)
+            }
             if reason in _IMPOSTORS:
                 (host,) = group
                 what = reason.removeprefix(_VERIFICATION)
@@ -262,20 +270,20 @@ class HostWatch:
             }
             yield PartFault(ProblemId.HOSTS_LOST, facts, self._subject, severity, apps=apps)
 
-    def _effect(self, apps: set[str], down: list[str], severe: bool, peers: bool) -> str:
-        if down:
-            return _without_host(named(down), severe, peers)
+    def _no_effect(self, apps: set[str]) -> str:
         first = next(iter(apps), "")
         if len(apps) > 1:
             return f"Nothing fails yet: the {len(apps)} apps have other hosts."
         served, known = self.of_app(first)
         return f"Nothing fails yet: {first} has {served} of {known} hosts."
 
-    def _down(self, last: HostRecord, apps: list[str], *, severe: bool, peers: bool) -> PartFault:
+    def _down(
+        self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
+    ) -> PartFault:
         """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
         address, names = last.address.partition("://")[2], named(apps)
         machine = address.rpartition(":")[0] or "its machine"
-        effect = _without_host(names, severe, peers)
+        effect = without_host(apps, severe)
         if severe and len(apps) == 1:
             effect += f" If that is intended: smartgw apps retire {names}"
         facts = {
@@ -290,13 +298,15 @@ class HostWatch:
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
         return PartFault(ProblemId.APP_DOWN, facts, Subject(kind, name), severity)
 
-    def _never_served(self, apps: Sequence[str], *, peers: bool) -> PartFault:
+    def _never_served(
+        self, apps: Sequence[str], without_host: _Effect, *, peers: bool
+    ) -> PartFault:
         """Return the fault of apps of this cluster that have never had a healthy host."""
         facts = {
             "app": named(apps),
             "cluster": self._cluster,
             "why": "none has joined this cluster" + (", the owner" if peers else ""),
-            "effect": _without_host(named(apps), True, peers),
+            "effect": without_host(apps, True),
             "next": f"Start a host in {self._cluster}. If one runs, add --check to its command.",
         }
         wanted = set(apps)
@@ -322,7 +332,12 @@ def _in_steps(apps: Iterable[str]) -> Iterator[list[str]]:
         yield some
 
 
-def _without_host(apps: str, severe: bool, peers: bool) -> str:
+def _without_host(
+    app_ids: Sequence[str], severe: bool, *, peers: bool, catalog_only: Callable[[str], bool]
+) -> str:
+    apps = named(app_ids)
+    if all(map(catalog_only, app_ids)):
+        return f"Model calls for {apps} fall back to another deployment, or get 503 if none is up."
     if not severe:
         return f"Nothing fails while the owner cluster of {apps} has a host."
     if peers:

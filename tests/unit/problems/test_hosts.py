@@ -209,3 +209,20 @@ def test_many_apps_are_looked_at_in_steps(reason: str) -> None:
     watch.follow([replace(host("h0"), apps=apps)], [], 100.0)
     assert len(list(filter(None, begun))) == 1
     assert problems(watch, 101.0) == []
+
+
+@pytest.mark.parametrize("reason", ["app_unreachable", "left"])
+def test_a_deployment_without_hosts_does_not_mean_that_calls_fail(reason: str) -> None:
+    watch = HostWatch("east", EventLog())
+    watch.follow([host("h0")], [], 0.0)
+    watch.follow([host("h0", reason)], [], 0.0)
+    faults = watch.faults(
+        RESTART_SECONDS,
+        skewed=(),
+        owns=lambda app: True,
+        expected=lambda app: True,
+        peers=False,
+        catalog_only=lambda app: app == "shop",
+    )
+    (problem,) = judge(filter(None, faults), GATEWAY)
+    assert problem.effect.startswith("Model calls for shop fall back to another deployment")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from smartgw.callers.terms import read_terms
 from smartgw.changes.effects import app_change
 from smartgw.errors import ANSWERS, Reason
 from smartgw.problems.counts import TrafficCounts, section_bit
@@ -149,3 +150,30 @@ def test_an_app_record_explains_only_the_errors_of_its_changed_fields() -> None:
 
     assert change(App("shop", labels=(("team", "a"),), hostnames=("new.example",))) is None
     assert change(App("shop", limit=5)) == AppChange("shop", 7, frozenset({"rate_limited"}))
+
+
+_GPU = {"id": "gpu", "app": "gpu", "weight": 1}
+
+
+@pytest.mark.parametrize(
+    ("fields", "suspected"),
+    [
+        ({"llm": {"prices": {"qwen": {"input": 1}}}}, False),
+        ({"catalogue": {"models": {"qwen": [_GPU], "new": [_GPU]}}}, False),
+        ({"catalogue": {"models": {"qwen": [{**_GPU, "weight": 5, "priority": 1}]}}}, False),
+        ({"catalogue": {"models": {"renamed": [_GPU]}}}, True),
+        ({"catalogue": {"models": {"qwen": [{**_GPU, "llm": {"weights": {"output": 4}}}]}}}, True),
+        ({"llm": {"prices": {"qwen": {"input": 1}}, "weights": {"output": 4}}}, True),
+        ({"budget": {"day": 100}}, True),
+        ({"callers": ["keys"]}, True),
+    ],
+)
+def test_only_catalog_changes_that_can_reject_calls_are_suspected(
+    fields: dict[str, object], suspected: bool
+) -> None:
+    """A caller that uses up its budget just after a new price was set is not a regression."""
+    key = app_key("acme")
+    catalog = {"protocol": "llm", "catalogue": {"models": {"qwen": [_GPU]}}}
+    before, _ = Desired().after({key: App("acme", terms=read_terms(catalog))})
+    after, _ = before.after({key: App("acme", terms=read_terms(catalog | fields))})
+    assert (app_change(key, before, after, 7) is not None) is suspected
