@@ -101,7 +101,12 @@ def _print_url(args: argparse.Namespace, url: str) -> None:
     if not url:
         app = ascii(args.app[0])[1:-1]
         fix = f"smartgw apps set {app} --label NAME"
-        _log.info("the gateway has no hostname for %s; to give it one, run: %s", app, fix)
+        _log.info(
+            "%s is ready and has no public URL, as expected for an internal app such as a "
+            "catalog's deployment. If it should be public but has no hostname, run: %s",
+            app,
+            fix,
+        )
         return
     facts = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output

@@ -91,7 +91,8 @@ def run(args: argparse.Namespace) -> int:
     lines = [f"{args.model} {text} {args.app}, served as {names}"]
     if found:
         lines += _access_notes(gateways, app, found)
-        lines.append(_SHARED_CACHE)
+        if args.deployments:
+            lines.append(_SHARED_CACHE)
     tell(app["catalogue"], lines, as_json=args.json)
     return 0
 

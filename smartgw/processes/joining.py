@@ -176,7 +176,9 @@ def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
 
 
 def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
-    """Return the URL of an app at this gateway's listeners, or "" if it has no hostname."""
+    """Return the URL of an app at this gateway's listeners, or "" if it has no public URL."""
+    if desired is not None and desired.is_internal(app_id):
+        return ""
     app = None if desired is None else desired.app(app_id)
     hostnames: Sequence[str] = ()
     if desired is not None and app is not None:

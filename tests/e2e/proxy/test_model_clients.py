@@ -129,9 +129,12 @@ def test_models_set_says_that_some_engines_share_their_cache(
     """13.19: the gateway cannot tell which engine a host runs."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{metered.gateway.internal_port}")
     monkeypatch.setenv("SMARTGW_TOKEN", metered.gateway.operator_token())
-    assert main(["models", "set", metered.cluster.new_app(), "m", "gpu=llama"]) == 0
+    catalog = metered.cluster.new_app()
+    assert main(["models", "set", catalog, "m", "gpu=llama"]) == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "share its prompt cache, unless the engine supports cache_salt." in output
+    assert main(["models", "set", catalog, "m", "--price", "input=1"]) == 0
+    assert "cache_salt" not in capsys.readouterr().out
 
 
 def test_error_messages_give_the_reason_with_actual_values(metered: Metered, host: Host) -> None:

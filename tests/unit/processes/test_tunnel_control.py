@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.admission.verified_hosts import HostClaim
+from smartgw.callers.terms import AppTerms, read_terms
 from smartgw.config.fields import Settings
 from smartgw.problems.report import GatewayReport
 from smartgw.processes import tunnel_control
@@ -25,7 +26,7 @@ from smartgw.routing.tunnels import (
     TunnelEnd,
     TunnelPlace,
 )
-from smartgw.state.records import register
+from smartgw.state.records import App, register
 from smartgw.state.state import DiscoveryState
 from smartgw.wiring import pool_settings
 from smartgw_hosts.ownership.clusters import parse
@@ -316,6 +317,20 @@ async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> Non
     assert desired.app("shop") == register(app_id="shop")
     assert app_url("shop", desired, gateway.settings) == "http://shop.a.test:8080/"
     assert app_url("money", desired, gateway.settings) == ""
+    await gateway.tunnels.stop()
+
+
+async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
+    """The host would print a URL that returns 404."""
+    gateway = await with_token(tmp_path, uses=1)
+    models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
+    catalog = read_terms({"protocol": "llm", "catalogue": {"models": models}})
+    await gateway.durable.write(App("acme", terms=catalog))
+    await gateway.durable.write(App("private", terms=AppTerms(internal=True)))
+    desired = gateway.durable.desired
+    assert app_url("acme", desired, gateway.settings) == "http://acme.a.test:8080/"
+    assert app_url("gpu", desired, gateway.settings) == ""
+    assert app_url("private", desired, gateway.settings) == ""
     await gateway.tunnels.stop()
 
 
