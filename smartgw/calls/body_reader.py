@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from smartgw.callers.terms import LlmTerms
-from smartgw.calls.layouts import PLAIN, Layout, fold
+from smartgw.calls.layouts import PLAIN, TOP_LEVEL_ONLY, Layout, fold
 
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
@@ -416,6 +416,11 @@ class BodyReader:
             if known is not None:
                 detail = f'the field "{known.decode()}" must be spelled exactly like this'
                 raise BadCall(detail, _pointer(known, len(self._open)))
+        if child is TOP_LEVEL_ONLY:
+            detail = (
+                f"`{name.decode()}` must be a top-level field, not in `{self._member.decode()}`"
+            )
+            raise BadCall(detail, _pointer(self._member, 1))
         inner.name = name
         inner.child = child or PLAIN
         if child is not None and name in _FILES and layout.carriers is not None:

@@ -31,7 +31,12 @@ _OUTPUT_LIMIT: Final = re.compile(
     rf"(?:supports at most |{_FIELD}\W* must be (?:less than or equal to|<=) \W?){_NUMBER}"
 )
 _TOO_LARGE: Final = re.compile(rf"{_FIELD}\W* (?:is too large|exceed)|context_length_exceeded")
-_OTHER_FIELD: Final = re.compile(r"use \W?max_completion_tokens\W? instead")
+_OTHER_FIELD: Final = re.compile(
+    r'(?:\A|(?<!\\)"message"\s*:\s*")unsupported parameter: '
+    r"'max_tokens'[a-z .]*'max_completion_tokens' instead"
+)
+"""Matches only at the start of a message. Errors may quote the call, and a caller must not be able
+to move the cap to a field that the server ignores."""
 
 
 @dataclass(slots=True)

@@ -53,6 +53,11 @@ class HeldBody:
             _append(self._unread, data)
 
     @property
+    def type_as_read(self) -> bytes:
+        """The Content-Type with which a host reads the body as the gateway has."""
+        return b"application/json" if self._is_json else self.content_type.strip(b" \t")
+
+    @property
     def is_read(self) -> bool:
         """Whether all that has come is read."""
         return not self._unread

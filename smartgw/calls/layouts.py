@@ -76,6 +76,8 @@ class Layout:
 
 PLAIN: Final = Layout()
 """A value without files or fields that the gateway reads."""
+TOP_LEVEL_ONLY: Final = Layout()
+"""A field that must not appear at this position."""
 
 
 def _plain(names: Iterable[str]) -> dict[str, Layout]:
@@ -147,17 +149,31 @@ _BLOCK: Final = Layout(
 )
 
 _OPTIONS: Final = _plain((*OUTPUT_LIMITS, *OUTPUT_MINIMUMS, *ANSWER_COUNTS))
+_SETTINGS: Final = ("model", "stream", "store", "background")
+_STORED_STATE: Final = ("previous_response_id", "conversation", "request_id")
+_INPUTS: Final = ("input", "messages", "prompt", "prompt_embeds")
+# Proxies such as LiteLLM merge this object into the top level, after the gateway has checked it.
+_EXTRA_BODY: Final = Layout(
+    {
+        **_OPTIONS,
+        **dict.fromkeys(
+            (*_SETTINGS, *_STORED_STATE, *_INPUTS, "stream_options", "extra_body"), TOP_LEVEL_ONLY
+        ),
+    }
+)
 _EVERY_CALL: Final = {
-    **_plain(("model", "stream", "store", "background")),
+    **_plain(_SETTINGS),
     "stream_options": Layout(_plain(("include_usage",))),
+    "extra_body": _EXTRA_BODY,
 }
-_GENERATION: Final = {**_EVERY_CALL, **_OPTIONS, **dict.fromkeys(OPTION_GROUPS, Layout(_OPTIONS))}
+_GENERATION: Final = {**_OPTIONS, **dict.fromkeys(OPTION_GROUPS, Layout(_OPTIONS)), **_EVERY_CALL}
 _DOCUMENTS: Final = Layout({"content": Layout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
 
 CHAT: Final = Layout({**_GENERATION, "messages": _CHAT_MESSAGES})
 COMPLETIONS: Final = Layout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
-_STORED_STATE: Final = _plain(("previous_response_id", "conversation", "request_id"))
-RESPONSES: Final = Layout({**_GENERATION, **_STORED_STATE, "input": Layout(item=_RESPONSES_ITEM)})
+RESPONSES: Final = Layout(
+    {**_GENERATION, **_plain(_STORED_STATE), "input": Layout(item=_RESPONSES_ITEM)}
+)
 MESSAGES: Final = Layout({**_GENERATION, "messages": Layout(item=_content(_BLOCK))})
 EMBEDDINGS: Final = Layout({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
 MODERATIONS: Final = Layout({**_EVERY_CALL, "input": Layout(item=_CHAT_PART)})

@@ -96,13 +96,15 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
             other_limit = max(other_limit, number)
     answers = inputs * per_input
     cap_field = ""
-    if caps:
+    if any(caps):
         cap = max(*caps, other_limit)
     else:
-        cap = _COMPLETION if call.name == "completions" else terms.output
+        # Ollama reads a cap of 0 as unlimited, so that cap reserves the app's default output.
+        cap = _COMPLETION if call.name == "completions" and not caps else terms.output
         if most is not None:
             cap = _affordable(weights, prompt, answers, cap, most)
         cap = max(1, cap, other_limit)
+    if not caps:
         cap_field = call.cap or terms.cap
         changes[cap_field] = cap
     reserved = cost(weights, prompt, 0, cap * answers)

@@ -19,13 +19,15 @@ class CooldownKey(NamedTuple):
     """A deployment, at this cluster's hosts or at peer clusters.
 
     The key includes the app that the client called, so that a tenant who provokes errors on a
-    shared host does not move the calls of other tenants.
+    shared host does not move the calls of other tenants. With `caller`, the cooldown applies only
+    to that caller.
     """
 
     app_id: str
     model: str
     deployment_id: str
     remote: bool
+    caller: str = ""
 
 
 class Cooldowns:
@@ -47,7 +49,13 @@ class Cooldowns:
         return before <= now
 
     def active(self, key: CooldownKey, now: float) -> frozenset[str]:
-        """Return the servers of a deployment that are cooling down."""
+        """Return the servers that are cooling down, for all callers or for the key's caller."""
+        if not self._until:
+            return _NONE
+        own = self._active(key, now)
+        return own | self._active(key._replace(caller=""), now) if key.caller else own
+
+    def _active(self, key: CooldownKey, now: float) -> frozenset[str]:
         servers = self._until.get(key)
         if servers is None:
             return _NONE

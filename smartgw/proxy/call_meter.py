@@ -33,6 +33,7 @@ from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
 from smartgw.capacity import CapacityLimit
 from smartgw.errors import Reason, counted, quoted_names
+from smartgw.field_names import LINE_NAMES
 from smartgw.models.catalogue import Catalogue
 from smartgw.plugins.body import too_large
 from smartgw.proxy.call_reports import ClientModelNames, model_in_body, report_call
@@ -58,6 +59,7 @@ _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
 _REDIRECT: Final = 300
 _EVENTS: Final = b"text/event-stream"
+_BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
 _MAX_FIELDS: Final = 1_000
 """Fields of a query. One with more could name anything."""
 _MAX_REFITS: Final = 3
@@ -509,14 +511,19 @@ def for_host(
     call.attempts += 1
     call.refusal = None
     stored = call.stored
-    if call.plan is None and call.renamed is None and stored is None:
+    if call.body is None and stored is None:
         return request, pending
-    lines = [line for line in request.lines if _name(line) != b"accept-encoding"]
-    # The gateway has to read the usage and the ids in the response.
-    lines.append(b"Accept-Encoding: identity")
+    lines = list(request.lines)
+    if call.plan is not None or stored is not None:
+        # The gateway has to read the usage and the ids in the response.
+        lines = [line for line in lines if _name(line) != b"accept-encoding"]
+        lines.append(b"Accept-Encoding: identity")
     target = request.target if stored is None else stored.upstream_target(request.target)
     head = request.again(request.method, target, request.authority, lines)
     if call.body is not None and call.body.size:
+        # Read as a URL-encoded form or as UTF-7, a JSON string could contain any other field.
+        lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
+        lines.append(b"Content-Type: " + call.body.type_as_read)
         pending = _body_for_host(call, call.body, request.target)
         if call.cache_salt:
             pending, salt_line = with_salt(pending, call.cache_salt)

@@ -69,7 +69,7 @@ def report_call(
         now: the time of `time.monotonic`.
         wall: the same moment in Unix seconds.
     """
-    llm = call.terms.llm
+    llm = call.llm
     catalog = call.terms.catalogue
     assert llm is not None
     assert exchange.vhost is not None

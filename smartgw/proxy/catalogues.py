@@ -107,7 +107,9 @@ class Catalogues:
         if not order:
             return Reason.SATURATED if Standing.FULL in standings.values() else Reason.NO_UPSTREAM
         assert exchange.vhost is not None
-        first, *others = self._postpone_cooling(exchange.vhost.app_id, model, order)
+        first, *others = self._postpone_cooling(
+            exchange.vhost.app_id, model, exchange.caller, order
+        )
         first.others = others
         routed.deployed = first
         return None
@@ -125,7 +127,7 @@ class Catalogues:
         return None
 
     def _postpone_cooling(
-        self, catalogue_id: str, model: str, order: Sequence[Candidate]
+        self, catalogue_id: str, model: str, caller: str, order: Sequence[Candidate]
     ) -> list[DeployedCall]:
         """Return the attempts for these candidates, with servers that are cooling down last."""
         router = self._router
@@ -143,7 +145,9 @@ class Catalogues:
 
         for candidate in order:
             deployment = candidate.deployment
-            key = CooldownKey(catalogue_id, model, deployment.deployment_id, candidate.remote)
+            key = CooldownKey(
+                catalogue_id, model, deployment.deployment_id, candidate.remote, caller
+            )
             cooling = router.cooldowns.active(key, now)
             others = self._servers(candidate) - cooling if cooling else frozenset()
             if others or not cooling:

@@ -747,7 +747,9 @@ class Router:
             return True  # a 429 may be the peer's own limit, which must not be evaded
         pool = exchange.link
         deployed = _deployed(exchange)
-        self._cool_down(exchange, pool, headers.first_value(head.lines, b"retry-after"))
+        retry_after = headers.first_value(head.lines, b"retry-after")
+        # Servers answer some malformed calls with 500, which must not divert other callers.
+        self._cool_down(exchange, pool, retry_after, only_caller=head.status == 500)
         if pool is None or not self._take_retry(exchange, fallback):
             forwarded = exchange.mark is not None and deployed is not None
             fallback.declined = forwarded and fallback.repeatable
@@ -808,7 +810,12 @@ class Router:
         self._counters.model_fallbacks[cause] += 1
 
     def _cool_down(
-        self, exchange: Exchange, pool: ConnectionPool | None, retry_after: bytes | None = None
+        self,
+        exchange: Exchange,
+        pool: ConnectionPool | None,
+        retry_after: bytes | None = None,
+        *,
+        only_caller: bool = False,
     ) -> None:
         """Make later calls avoid the model server behind a host or a peer."""
         if pool is None or _fallback_of(exchange) is None or exchange.request.method != b"POST":
@@ -816,6 +823,8 @@ class Router:
         if pool.cluster_id and home_of(exchange) is not None:
             return  # the call could use only one of the peer's hosts
         key = _cooldown_key(exchange, remote=bool(pool.cluster_id))
+        if not only_caller:
+            key = key._replace(caller="")
         seconds = cooldown_seconds(retry_after, time.time())
         if self.cooldowns.start(key, pool.cluster_id or pool.host_id, seconds, self._loop.time()):
             self._counters.model_cooldowns += 1
@@ -1154,8 +1163,10 @@ def _cooldown_key(exchange: Exchange, *, remote: bool) -> CooldownKey:
     assert exchange.vhost is not None
     deployed = _deployed(exchange)
     if deployed is None:
-        return CooldownKey(exchange.vhost.app_id, "", exchange.app_id, remote)
-    return CooldownKey(exchange.vhost.app_id, deployed.model, deployed.deployment_id, remote)
+        return CooldownKey(exchange.vhost.app_id, "", exchange.app_id, remote, exchange.caller)
+    return CooldownKey(
+        exchange.vhost.app_id, deployed.model, deployed.deployment_id, remote, exchange.caller
+    )
 
 
 def _not_taken(exchange: Exchange) -> None:

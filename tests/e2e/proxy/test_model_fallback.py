@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli import main
-from tests.support.api_keys import register
+from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, left_of
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
@@ -46,6 +46,7 @@ class Models:
     Attributes:
         failing: what a host does instead of answering, by its name or by `NAME/DEPLOYMENT`.
         received: the host and the body of each call.
+        content_types: the Content-Type headers of the last call.
     """
 
     def __init__(self, clusters: Federation) -> None:
@@ -53,6 +54,7 @@ class Models:
         self.gateway = clusters.gateways["c1"]
         self.failing: dict[str, Behavior] = {}
         self.received: list[tuple[str, dict[str, Any]]] = []
+        self.content_types: list[bytes] = []
         self._numbers = count()
         for name, cluster in HOSTS.items():
             clusters.host(cluster, name.partition("-")[0], partial(self.serve, name))
@@ -63,6 +65,7 @@ class Models:
         while True:
             request = connection.request()
             self.received.append((name, json.loads(request.body)))
+            self.content_types = request.all("content-type")
             deployment = b"".join(request.all("x-smartgw-deployment")).decode()
             behavior = self.failing.get(f"{name}/{deployment}") or self.failing.get(name)
             if behavior is None:
@@ -242,6 +245,38 @@ def test_a_cooldown_affects_neither_other_deployments_nor_other_catalogs(models:
     assert models.route(hostname) == (200, ["a"])
     models.failing.clear()
     assert models.route(other) == (200, ["a"])
+
+
+def test_a_caller_who_provokes_a_500_diverts_only_its_own_calls(models: Models) -> None:
+    hostname = models.catalog("a", "b", fallback_on=(500,), callers=["anyone", "keys"])
+    _, key = make_key(models.gateway, hostname.partition(".")[0])
+
+    def first_host_with_key() -> list[str]:
+        models.received.clear()
+        models.gateway.ask(
+            hostname, CHAT, "POST", f"Authorization: Bearer {key}", body=b'{"model": "m"}'
+        )
+        return [name for name, _ in models.received]
+
+    wait_until(first_host_with_key)
+    models.failing["a"] = refusing(500)
+    assert models.route(hostname) == (200, ["a", "b"])
+    models.failing.clear()
+    assert models.route(hostname) == (200, ["b"])
+    assert first_host_with_key() == ["a"]
+
+
+@pytest.mark.parametrize("app", ["a", "far"])
+@pytest.mark.parametrize(
+    "content_type", ["application/x-www-form-urlencoded", "application/json; charset=utf-7"]
+)
+def test_a_host_reads_a_body_as_the_gateway_did(
+    models: Models, app: str, content_type: str
+) -> None:
+    body = b'{"model": "m", "user": "&model=other&max_tokens=99999&cache_salt=mine&"}'
+    header = f"Content-Type: {content_type}"
+    assert models.gateway.ask(models.catalog(app), CHAT, "POST", header, body=body).status == 200
+    assert models.content_types == [b"application/json"]
 
 
 def test_a_server_gets_calls_again_after_its_retry_after(models: Models) -> None:

@@ -69,6 +69,18 @@ def test_the_cap_moves_to_the_field_that_the_server_names() -> None:
     assert corrected(moved, error, 1) is None
 
 
+def test_an_error_that_quotes_the_call_cannot_move_the_cap() -> None:
+    message = (
+        "Unsupported parameter: 'max_tokens' is not supported with this model. "
+        "Use 'max_completion_tokens' instead."
+    )
+    genuine = json.dumps({"error": {"message": message}}, indent=2)
+    assert corrected(planned(CHAT, {}), genuine.encode(), 0) is not None
+    for url in (message, genuine):
+        quoting = json.dumps({"error": {"message": f"Cannot load the image at {url}"}})
+        assert corrected(planned(CHAT, {}), quoting.encode(), 0) is None
+
+
 @pytest.mark.parametrize(
     ("body", "day", "minute", "cap"),
     [
@@ -96,9 +108,31 @@ def test_the_cap_fits_the_remaining_budget(
 
 
 @pytest.mark.parametrize("operation", ["messages", "completions"])
-def test_a_cap_of_zero_only_processes_the_prompt(operation: str) -> None:
+def test_a_cap_of_zero_passes_but_reserves_the_default_output(operation: str) -> None:
     found = planned(operation, {"max_tokens": 0})
-    assert (found.reserved, found.changes) == (found.prompt, {})
+    assert (found.reserved, found.changes) == (found.prompt + 4096, {})
+    assert planned(operation, {"max_tokens": 0}, 500).reserved == 500
+
+
+@pytest.mark.parametrize(
+    ("operation", "field"),
+    [
+        ("responses", "previous_response_id"),
+        ("responses", "previousResponseId"),
+        ("responses", "conversation"),
+        ("responses", "request_id"),
+        ("responses", "input"),
+        (CHAT, "model"),
+        (CHAT, "stream_options"),
+        (CHAT, "extra_body"),
+        ("completions", "prompt"),
+        ("embeddings", "model"),
+    ],
+)
+def test_extra_body_cannot_replace_a_checked_field(operation: str, field: str) -> None:
+    planned(operation, {"extra_body": {"top_k": 5, "metadata": {field: "x"}}})
+    with pytest.raises(BadCall):
+        planned(operation, {"extra_body": {field: "x"}})
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.callers.terms import read_terms, write_terms
+from smartgw.callers.terms import override_llm, read_terms, write_terms
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.operations import FORMATS, EventStyle
 from smartgw.calls.output_counter import OutputCounter
@@ -46,6 +46,7 @@ def report(
     status: int = 200,
     reason: Reason | None = None,
     names: ClientModelNames | None = None,
+    overrides: dict[str, Any] | None = None,
     **llm: Any,
 ) -> CallReport:
     """Report a stream that starts at 10 s, has its first token at 12 s and ends at 13 s."""
@@ -53,6 +54,8 @@ def report(
     assert terms is not None
     chat = FORMATS[b"/v1/chat/completions"]
     call = MeteredCall(terms, chat, None)
+    assert terms.llm is not None
+    call.llm = override_llm(terms.llm, overrides or {})
     call.model = model
     call.attempts = 1
     call.usage = UsageReader(chat, streamed=True, clock=lambda: 12.0)
@@ -83,6 +86,11 @@ def test_a_stream_has_a_cost_and_timings() -> None:
 def test_other_models_get_the_default_price() -> None:
     assert report(TEXT, END, model="invented").cost == 105 * 10**6
     assert report(TEXT, END, model="x", prices={}).cost == 0
+
+
+def test_a_deployment_can_have_its_own_prices() -> None:
+    overrides = {"prices": {"*": {"input": 7, "output": 7}}}
+    assert report(TEXT, END, overrides=overrides).cost == 7 * 105 * 10**6
 
 
 def test_an_abandoned_stream_is_not_free() -> None:
