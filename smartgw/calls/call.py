@@ -5,6 +5,7 @@ from typing import Final
 from smartgw.callers.consumer import Consumer
 from smartgw.callers.terms import AppTerms, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.calls.caller_budgets import CallerBudgets
+from smartgw.calls.cap_limits import CapKey
 from smartgw.calls.cap_refusal import HeldRefusal
 from smartgw.calls.fallback import Fallback
 from smartgw.calls.held_body import HeldBody
@@ -36,6 +37,7 @@ class MeteredCall:
         renamed: the model that the host gets in a call with a fixed price, or None.
         refits: how often the gateway's cap was lowered to fit the remaining budget.
         corrections: how often the call was sent again because a host refused that cap.
+        cap_key: names the server limits that apply to that cap, None without such a cap.
         refusal: the error response of a host while it is held back, or None.
         pointer: the JSON pointer of the member that is wrong in a refused call.
         asked: budgets are being charged.
@@ -56,7 +58,7 @@ class MeteredCall:
     __slots__ = (
         *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
         *("paid", "room", "settled", "stored", "taken", "terms", "units", "usage", "whole"),
-        *("corrections", "refits", "refusal", "renamed"),
+        *("cap_key", "corrections", "refits", "refusal", "renamed"),
         *("cache_salt", "model_list"),
         *("fallback", "llm"),
         *("model", "report"),
@@ -79,6 +81,7 @@ class MeteredCall:
         self.renamed: str | None = None
         self.refits = 0
         self.corrections = 0
+        self.cap_key: CapKey | None = None
         self.refusal: HeldRefusal | None = None
         self.pointer = ""
         self.charged: CallerBudgets | None = None

@@ -16,6 +16,8 @@ STATUSES: Final = frozenset((400, 422))
 MAX_BYTES: Final = 4_096
 """Size of the largest error response that is inspected."""
 MAX_CORRECTIONS: Final = 5
+SHOULD_RETRY: Final = b"X-Should-Retry"
+"""The response header by which OpenAI's and Anthropic's SDKs decide whether to repeat a call."""
 
 _NUMBER: Final = r"(\d{1,9})\b"
 _FIELD: Final = r"max_(?:completion_|output_|new_)?tokens"
@@ -47,6 +49,40 @@ class HeldRefusal:
     body: bytes = b""
 
 
+@dataclass(frozen=True, slots=True)
+class ReportedLimits:
+    """The limits of a model that an error message names.
+
+    Attributes:
+        context: tokens of prompt and output together, 0 if unknown.
+        output: tokens of output, 0 if unknown.
+        newer_field: the server accepts the cap only as `max_completion_tokens`.
+    """
+
+    context: int = 0
+    output: int = 0
+    newer_field: bool = False
+
+
+def reported_limits(error: bytes) -> ReportedLimits:
+    """Return the limits in the body of an error response."""
+    text = error.decode(errors="replace").lower()
+    context = _CONTEXT.search(text)
+    output = _OUTPUT_LIMIT.search(text) if context is None else None
+    return ReportedLimits(
+        context=0 if context is None else int(context[1]),
+        output=0 if output is None else int(output[1]),
+        newer_field=_OTHER_FIELD.search(text) is not None,
+    )
+
+
+def with_newer_field(plan: CallPlan) -> CallPlan:
+    """Return a plan that has the gateway's cap in `max_completion_tokens`."""
+    changes = {name: value for name, value in plan.changes.items() if name != plan.cap_field}
+    changes["max_completion_tokens"] = plan.cap
+    return replace(plan, changes=changes, cap_field="max_completion_tokens")
+
+
 def corrected(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None:
     """Return the plan for sending a refused call again, or None if the cap was not the cause.
 
@@ -59,25 +95,23 @@ def corrected(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None
     """
     if plan.cap is None or corrections >= MAX_CORRECTIONS:
         return None
+    limits = reported_limits(error)
+    if plan.cap_field == "max_tokens" and limits.newer_field:
+        return with_newer_field(plan)
     text = error.decode(errors="replace").lower()
-    if plan.cap_field == "max_tokens" and _OTHER_FIELD.search(text):
-        changes = {name: value for name, value in plan.changes.items() if name != "max_tokens"}
-        renamed = replace(plan, changes=changes, cap_field="max_completion_tokens")
-        return with_cap(renamed, plan.cap)
     # Without exact numbers, ever larger steps find a cap that fits in few attempts.
     guess = max(plan.min_cap, plan.cap >> (corrections + 1))
-    cap = _fitting_cap(text, plan.prompt, plan.cap, guess)
+    cap = _fitting_cap(text, limits, plan.prompt, plan.cap, guess)
     return with_cap(plan, cap) if plan.min_cap <= cap < plan.cap else None
 
 
-def _fitting_cap(text: str, estimated_prompt: int, cap: int, guess: int) -> int:
+def _fitting_cap(
+    text: str, limits: ReportedLimits, estimated_prompt: int, cap: int, guess: int
+) -> int:
     """Return the cap that an error message suggests, or 0 if a lower cap would not help."""
-    context = _CONTEXT.search(text)
-    if context is None:
-        if (limit := _OUTPUT_LIMIT.search(text)) is not None:
-            return int(limit[1])
-        return guess if _TOO_LARGE.search(text) else 0
-    length = int(context[1])
+    length = limits.context
+    if not length:
+        return limits.output or (guess if _TOO_LARGE.search(text) else 0)
     prompt = _PROMPT.search(text)
     if prompt is not None:
         room = length - int(prompt[2])

@@ -126,6 +126,12 @@ def with_cap(planned: CallPlan, cap: int) -> CallPlan:
     return replace(planned, cap=cap, changes={**planned.changes, planned.cap_field: cap})
 
 
+def with_reserved_cap(planned: CallPlan, cap: int, weights: TokenWeights) -> CallPlan:
+    """Return a plan with a lower value for the gateway's cap, and the reservation for that cap."""
+    reserved = cost(weights, planned.prompt, 0, cap * planned.answers)
+    return replace(with_cap(planned, cap), reserved=reserved)
+
+
 def fit_remaining(
     planned: CallPlan, weights: TokenWeights, *, day: int | None, minute: int | None
 ) -> CallPlan | None:
@@ -148,8 +154,7 @@ def fit_remaining(
             cap = lower
     if cap < planned.min_cap or cap == planned.cap:
         return None
-    reserved = cost(weights, planned.prompt, 0, cap * planned.answers)
-    return replace(with_cap(planned, cap), reserved=reserved)
+    return with_reserved_cap(planned, cap, weights)
 
 
 def _affordable(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:

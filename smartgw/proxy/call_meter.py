@@ -22,12 +22,14 @@ from smartgw.calls.body_reader import BadCall
 from smartgw.calls.cache_salt import remove_client_salts, takes_salt, with_salt
 from smartgw.calls.call import MeteredCall
 from smartgw.calls.caller_budgets import CallerBudgets
+from smartgw.calls.cap_limits import CapKey, CapLimits, fit_limits
+from smartgw.calls.cap_refusal import SHOULD_RETRY, HeldRefusal, corrected, reported_limits
 from smartgw.calls.fallback import DECLINED, is_repeatable
 from smartgw.calls.held_body import STEP, HeldBody
 from smartgw.calls.layouts import PLAIN, RESPONSES
 from smartgw.calls.model_list import ModelListFilter, is_model_list, retrieved_model
 from smartgw.calls.operations import find_operation, find_rewritten, model_in, paths_of, takes_model
-from smartgw.calls.plan import fit_remaining, plan
+from smartgw.calls.plan import CallPlan, fit_remaining, plan
 from smartgw.calls.requested_model import is_form, requested_model, with_model
 from smartgw.calls.room import BodyRoom
 from smartgw.calls.usage import UsageReader
@@ -87,6 +89,7 @@ class CallMeter:
         self._room = BodyRoom(settings.limits.held_bytes)
         self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
+        self._cap_limits = CapLimits()
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
@@ -320,13 +323,39 @@ class CallMeter:
         assert body is not None
         call.llm = llm
         if call.format is not None:
-            call.plan = plan(call.format, body, llm, call.most)
+            planned = plan(call.format, body, llm, call.most)
+            call.cap_key = _cap_key(exchange, call, llm) if planned.asks_cap else None
+            call.plan = self._fit_server(call, planned, llm)
             call.units = call.plan.reserved
             deployed = None if exchange.routed is None else exchange.routed.deployed
             if deployed is not None and takes_salt(call.format):
                 call.cache_salt = deployed.cache_salt
         elif body.size:
             call.renamed = llm.model
+
+    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmTerms) -> CallPlan:
+        """Fit the gateway's cap to the limits that the deployment's servers have reported."""
+        key = call.cap_key
+        known = None if key is None else self._cap_limits.get(key, time.monotonic())
+        if known is None:
+            return planned
+        return fit_limits(
+            planned,
+            known,
+            llm.weights,
+            fingerprint=_fingerprint(call),
+            has_history=call.stored is not None and call.stored.client_id != "",
+            is_chat=call.format is not None and not call.format.cap,
+        )
+
+    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> bool:
+        """Return whether a call's cap was fitted to another deployment, or has to fit this one."""
+        before = call.cap_key
+        key = _cap_key(exchange, call, llm)
+        if before is None or before == key:
+            return False
+        now = time.monotonic()
+        return any(self._cap_limits.get(one, now) is not None for one in (before, key))
 
     def _plan_again(self, exchange: Exchange, call: MeteredCall) -> None:
         """Replace the plan and the reservation of a call that has moved to another deployment.
@@ -338,7 +367,7 @@ class CallMeter:
         if terms.catalogue is None or terms.llm is None:
             return
         llm = self._catalogues.terms_for(exchange, terms.catalogue, terms.llm)
-        if llm == call.llm and not call.corrections:
+        if llm == call.llm and not self._has_other_limits(exchange, call, llm):
             return
         if call.taken and call.charged is not None:
             self._meter.settle(call.charged.budgets, -call.units, call.taken)
@@ -438,6 +467,32 @@ class CallMeter:
 
     # ---- the host's answer ----
 
+    def correct_cap(self, call: MeteredCall, refusal: HeldRefusal) -> bool:
+        """Learn from a complete error response. Return whether to send the call again (14.14)."""
+        assert call.plan is not None
+        assert call.cap_key is not None
+        planned = corrected(call.plan, refusal.body, call.corrections)
+        if planned is None:
+            return False
+        assert planned.cap is not None
+        fingerprint = _fingerprint(call)
+        self._cap_limits.learn(
+            call.cap_key,
+            reported_limits(refusal.body),
+            fingerprint=fingerprint,
+            cap=planned.cap,
+            now=time.monotonic(),
+        )
+        if fingerprint is not None:
+            # Only the client may repeat a write. Its next attempt gets the corrected cap.
+            if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
+                refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)
+            return False
+        call.plan = planned
+        call.corrections += 1
+        call.attempts -= 1
+        return True
+
     def sanitize(self, exchange: Exchange, call: MeteredCall, head: ResponseHead) -> None:
         """Remove what a model's host says about its account. A peer has done that already."""
         if call.terms.llm is not None and exchange.forward is None:
@@ -509,7 +564,6 @@ def for_host(
 ) -> tuple[RequestHead, list[bytes] | None]:
     """Return the head and the body of a call as its host gets them (14.14)."""
     call.attempts += 1
-    call.refusal = None
     stored = call.stored
     if call.body is None and stored is None:
         return request, pending
@@ -544,6 +598,28 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
             return with_model(body, call.renamed, add=takes_model(target))
         changes["model"] = call.renamed
     return body.changed(changes) if changes else body.parts
+
+
+def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> CapKey:
+    assert exchange.vhost is not None
+    deployed = None if exchange.routed is None else exchange.routed.deployed
+    return CapKey(
+        tenant=exchange.tenant,
+        app_id=exchange.vhost.app_id,
+        caller=exchange.client if exchange.consumer is None else exchange.consumer.line,
+        deployed_app_id="" if deployed is None else deployed.app_id,
+        deployment_id="" if deployed is None else deployed.deployment_id,
+        model=(llm.model or call.model)[:MAX_TEXT],
+    )
+
+
+def _fingerprint(call: MeteredCall) -> int | None:
+    """Return a value that recognizes a client's retry, or None if the gateway may retry itself."""
+    assert call.fallback is not None
+    assert call.body is not None
+    if call.fallback.repeatable:
+        return None
+    return hash((call.body.size, "" if call.stored is None else call.stored.client_id))
 
 
 def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:

@@ -277,11 +277,13 @@ class Proxy(ExchangeHandler):
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = exchange.call
-        if call is not None and _may_refuse_cap(exchange, call, head):
-            call.refusal = cap_refusal.HeldRefusal(head)
-            self._hold_refusal(exchange, call, payload, done)
-        else:
-            self._reply(exchange, head, payload, done)
+        if call is not None:
+            if _may_refuse_cap(exchange, call, head):
+                call.refusal = cap_refusal.HeldRefusal(head)
+                self._hold_refusal(exchange, call, payload, done)
+                return
+            call.refusal = None  # an earlier server may have broken off its error response
+        self._reply(exchange, head, payload, done)
 
     def _hold_refusal(
         self, exchange: Exchange, call: MeteredCall, payload: bytes, done: bool
@@ -289,23 +291,18 @@ class Proxy(ExchangeHandler):
         """Collect an error response. If the gateway's cap caused it, correct the call (14.14)."""
         refusal = call.refusal
         assert refusal is not None
-        assert call.plan is not None
         refusal.body += payload
         fits = len(refusal.body) <= cap_refusal.MAX_BYTES
         if fits and not done:
             return
         call.refusal = None
-        plan = cap_refusal.corrected(call.plan, refusal.body, call.corrections) if fits else None
-        if plan is None:
-            if done and refusal.head.length < 0:
-                refusal.head.length = len(refusal.body)
-                refusal.head.lines.append(b"Content-Length: %d" % len(refusal.body))
-            self._reply(exchange, refusal.head, refusal.body, done)
+        if fits and self._calls.correct_cap(call, refusal):
+            self.router.resend(exchange)
             return
-        call.plan = plan
-        call.corrections += 1
-        call.attempts -= 1
-        self.router.resend(exchange)
+        if done and refusal.head.length < 0:
+            refusal.head.length = len(refusal.body)
+            refusal.head.lines.append(b"Content-Length: %d" % len(refusal.body))
+        self._reply(exchange, refusal.head, refusal.body, done)
 
     def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = exchange.call

@@ -356,6 +356,82 @@ def test_a_stored_call_moves_only_if_no_server_has_received_it(models: Models) -
     assert models.route(models.catalog("a", "b"), "/v1/responses", store=False) == (200, ["a", "b"])
 
 
+def small_context(models: Models, *, history: int = 0) -> Behavior:
+    """Return a server with 1,000 tokens of context, for which each prompt has 10 tokens."""
+
+    def respond(connection: Connection) -> None:
+        call = models.received[-1][1]
+        prompt = 10 + (history if "previous_response_id" in call else 0)
+        if prompt + (call.get("max_tokens") or call["max_output_tokens"]) > 1_000:
+            error = b"maximum context length is 1000 tokens and your request has %d input tokens"
+            connection.reply(error % prompt, "400 Bad Request")
+            return
+        usage = {"prompt_tokens": USED, "completion_tokens": 0}
+        usage |= {"input_tokens": USED, "output_tokens": 0}
+        body = json.dumps({"id": "resp_1", "object": "response", "usage": usage}).encode()
+        connection.reply(body, "200 OK", "Content-Type: application/json")
+
+    return respond
+
+
+@pytest.mark.parametrize("host", ["a", "far"])
+@pytest.mark.parametrize(("path", "fields"), [("/v1/responses", {}), (CHAT, {"store": True})])
+def test_a_stored_call_is_not_sent_again_to_correct_its_cap(
+    models: Models, host: str, path: str, fields: dict[str, Any]
+) -> None:
+    hostname = models.catalog(host, "b")
+    models.failing[host] = small_context(models)
+    answer, hosts = models.call(hostname, path, **fields)
+    assert (answer.status, answer.one("x-should-retry"), hosts) == (400, "true", [host])
+    answer, hosts = models.call(hostname, path, **fields)
+    assert (answer.status, answer.one("x-smartgw-output-cap"), hosts) == (200, "990", [host])
+    assert models.route(hostname, path, user="another call", **fields) == (200, [host])
+    assert models.spent(hostname, HOSTS[host]) == 1 + 2 * USED
+
+
+@pytest.mark.parametrize("host", ["a", "far"])
+def test_a_conversation_fits_a_small_context(models: Models, host: str) -> None:
+    hostname = models.catalog(host)
+    models.failing[host] = small_context(models, history=300)
+    assert models.route(hostname) == (200, [host, host])
+    assert models.route(hostname) == (200, [host])
+    first, _ = models.call(hostname, "/v1/responses")
+    turn = {"previous_response_id": json.loads(first.body)["id"]}
+    assert models.route(hostname, "/v1/responses", **turn) == (200, [host])
+    models.failing[host] = small_context(models, history=900)
+    assert models.route(hostname, "/v1/responses", **turn) == (400, [host])
+    assert models.route(hostname, "/v1/responses", **turn) == (200, [host])
+    sent = models.received[-1][1]
+    assert (sent["previous_response_id"], sent["max_output_tokens"]) == ("resp_1", 90)
+    assert sent["cache_salt"]
+
+
+def test_a_learned_limit_stays_with_its_deployment(models: Models) -> None:
+    same_model = {"llm": {"model": "same"}}
+    hostname = models.catalog({"app": "a"} | same_model, {"app": "b"} | same_model)
+    models.failing["a"] = small_context(models)
+    assert models.route(hostname) == (200, ["a", "a"])
+    models.failing["a"] = refusing(503)
+    assert models.route(hostname) == (200, ["a", "b"])
+    small, large = (body["max_tokens"] for _, body in models.received)
+    assert small < 1_000
+    assert large == 4_096
+    assert models.spent(hostname) == 2 * USED
+
+
+@pytest.mark.parametrize("second", ["b", "far"])
+def test_an_incomplete_error_does_not_affect_the_next_response(models: Models, second: str) -> None:
+    def cut_short(connection: Connection) -> None:
+        connection.send(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 100\r\n\r\n{")
+        connection.close()
+
+    large = b"x" * 500_000
+    models.failing = {"a": cut_short, second: lambda to: to.reply(large)}
+    answer, hosts = models.call(models.catalog("a", second))
+    assert (answer.status, hosts) == (200, ["a", second])
+    assert answer.body == large
+
+
 def test_nothing_is_retried_once_the_response_has_begun(models: Models) -> None:
     def cut_short(connection: Connection) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{")
