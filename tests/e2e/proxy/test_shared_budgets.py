@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.budget_gateway import CHAT, Metered, left_of
-from tests.support.gateway import Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, each
 
@@ -98,6 +98,64 @@ def test_the_added_cap_fits_what_is_left_of_the_day(metered: Metered) -> None:
         answer = metered.call(host, {})
         assert (answer.status, answer.one("x-smartgw-output-cap")) == (200, str(left - 64))
     assert metered.call(host, {}).status == 429
+
+
+def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Valkey) -> None:
+    """13.27, 14.14, 14.16: calls that are declined, then corrected, then answered pay once."""
+    calls = 12
+    day = 1_000_000
+    accepted: list[int] = []
+
+    def declining(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.reply(b"Loading model", "503 Unavailable", "Retry-After: 300")
+
+    def small_context(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        call = json.loads(request.body)
+        if call["max_tokens"] > 500:
+            connection.reply(b"This model supports at most 500 tokens", "400 Bad Request")
+            return
+        accepted.append(call["max_tokens"])
+        usage = b'{"usage": {"prompt_tokens": 20, "completion_tokens": 30}}'
+        connection.reply(usage, "200 OK", "Content-Type: application/json")
+
+    workers = metered.cluster.gateway(
+        {"store": {"servers": [valkey.url]}, "processes": {"workers": 2}}
+    )
+    first = metered.cluster.host(each(declining))
+    second = metered.cluster.host(each(small_context))
+    deployments = [
+        {"id": "ours", "app": first.app, "llm": {"output": 3_000}},
+        {"id": "spare", "app": second.app, "priority": 1, "llm": {"weights": {"input": 3}}},
+    ]
+    app = metered.cluster.new_app("catalog")
+    hostname = f"{app}.{BASE_DOMAIN}"
+    budget = {"app": None, "caller": None, "day": day}
+    metered.put(app, catalogue={"models": {"m": deployments}}, budget=budget)
+
+    def call(number: int) -> None:
+        gateway = workers if number % 3 else metered.gateway
+
+        def answered() -> bool:
+            answer = gateway.ask(hostname, CHAT, "POST", body=b'{"model": "m"}')
+            # A worker may not have the catalog or Redis yet. Those rejections cost nothing.
+            is_early = answer.status == 404 or b"counters_unavailable" in answer.body
+            assert is_early or answer.status == 200, answer.body
+            return not is_early
+
+        wait_until(answered, what="a response")
+
+    def spent() -> int:
+        query = f"host={hostname}&method=POST&path={CHAT}&client=127.0.0.1&model=m"
+        found = json.loads(metered.gateway.internal(f"/api/v3/explain?{query}")[1])
+        return day - int(found["cost"]["budgets"][0]["remaining"])
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(call, range(calls)))
+    assert first.upstream.requests
+    assert accepted == [500] * calls
+    wait_until(lambda: spent() == calls * (3 * 20 + 30), what="the settlements")
 
 
 def test_a_call_that_redis_charged_too_late_costs_nothing(metered: Metered, valkey: Valkey) -> None:
