@@ -147,9 +147,10 @@ def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Va
         wait_until(answered, what="a response")
 
     def spent() -> int:
-        query = f"host={hostname}&method=POST&path={CHAT}&client=127.0.0.1&model=m"
-        found = json.loads(metered.gateway.internal(f"/api/v3/explain?{query}")[1])
-        return day - int(found["cost"]["budgets"][0]["remaining"])
+        too_large = json.dumps({"model": "m", "max_tokens": day - 500}).encode()
+        refused = metered.gateway.ask(hostname, CHAT, "POST", body=too_large)
+        assert refused.status == 429
+        return day - left_of(refused, "caller-day")
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(call, range(calls)))

@@ -109,7 +109,7 @@ def test_metric_labels_have_a_quota_per_tenant() -> None:
     for app_id in [*(f"noisy-{number}" for number in range(MAX_APPS + 1)), "quiet-shop"]:
         period = TrafficCounts()
         period.count(app_id, "host", 200, 0.1)
-        period.call((app_id, "key", 200, False), [1, 1])
+        period.call((app_id, "key", 200, False, ""), [1, 1])
         for route in range(20):
             period.choose(app_id, str(route), "hosts")
         counts.add(period, lambda _: True)
