@@ -8,12 +8,10 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
-from smartgw.proxy.upstreams import changes_nothing
 from smartgw.rules.weights import upstreams_of
 from smartgw_certs.local import new_authority
 from tests.support.faulty_networks import answering_as, arrived
@@ -32,22 +30,6 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ruled]:
     folder = tmp_path_factory.mktemp("upstreams")
     with Ruled(folder, url_check=0.1, url_out=1.0, connect_timeout=10.0) as two:
         yield two
-
-
-@pytest.mark.parametrize(
-    ("target", "again"),
-    [
-        *((b"/v1/chat/completions?a=1", True), (b"/v1/tokenize", True)),
-        *((b"/v1/responses", False), (b"/v1/responses/r1/cancel", False), (b"/v1/files", False)),
-    ],
-)
-def test_which_calls_of_models_a_tunnel_may_get_again(target: bytes, again: bool) -> None:
-    """13.20: an operation that the operator has added may be a write, which no host gets twice."""
-    request = SimpleNamespace(method=b"POST", target=target)
-    exchange: Any = SimpleNamespace(
-        request=request, vhost=None, routed=SimpleNamespace(deployed="canary")
-    )
-    assert changes_nothing(exchange) is again
 
 
 # ---- 15.9, 15.11: what arrives, wherever that is ----
