@@ -24,6 +24,7 @@ from smartgw.cli.llm_options import LLM_ARGUMENTS, llm_changes
 from smartgw.cli.parser import argument, checked
 from smartgw.cli.prices import PRICE, with_price
 from smartgw.models.catalogue import ERROR_STATUSES, MAX_WEIGHT
+from smartgw.models.prices import ANY_MODEL
 from smartgw_hosts.protocol.ids import check_id
 
 HELP = "serve models by name: list, add and remove them"
@@ -33,9 +34,9 @@ model's deployments gets the call. A deployment is an id and the app whose hosts
 makes the catalogue if there is none. What is changed is in force within two seconds.
 
 Options of a deployment follow it after commas: `priority` (lower numbers are tried first, default
-0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap` or
-`weights.output`. A call falls back to the next host and deployment when a server is unreachable or
-responds with 429, 503 or 529.
+0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
+`weights.output` or `price.input`. A call falls back to the next host and deployment when a server
+is unreachable or responds with 429, 503 or 529.
 
 {WHERE}
 examples:
@@ -154,7 +155,9 @@ def _format_deployment(deployment: Mapping[str, Any]) -> str:
     """Return a deployment as `set` accepts it."""
     options = {"priority": deployment.get("priority") or None}
     for name, value in deployment.get("llm", {}).items():
-        if isinstance(value, Mapping):
+        if name == "prices" and list(value) == [ANY_MODEL]:
+            options |= {f"price.{kind}": amount for kind, amount in value[ANY_MODEL].items()}
+        elif isinstance(value, Mapping):
             options |= {f"{name}.{key}": each for key, each in value.items()}
         else:
             options[name] = value
@@ -179,6 +182,9 @@ def _deployment(text: str) -> dict[str, Any]:
             llm[group][key] = parsed
         else:
             raise ValueError(f"{text!r} sets both {group} and {name}")
+    if "price" in deployment.get("llm", {}):
+        # A deployment serves a single model, so its price needs no model name.
+        deployment["llm"]["prices"] = {ANY_MODEL: deployment["llm"].pop("price")}
     return deployment
 
 

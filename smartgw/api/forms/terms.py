@@ -86,6 +86,9 @@ class DeploymentLlmForm(Model):
     cap: Literal["max_tokens", "max_completion_tokens"] | None = None
     bytes_per_token: _Number | None = None
     weights: WeightsForm | None = None
+    prices: dict[_Name, PriceForm] | None = Field(
+        default=None, max_length=1000, description="Replaces the catalog's prices."
+    )
 
 
 class DeploymentForm(Model):

@@ -131,6 +131,17 @@ def test_the_command_prints_a_table_and_csv(site: Site, capsys: pytest.CaptureFi
     assert costs == {"(other)": "0", "'=small": "0", "big": "0.00018"}
 
 
+def test_a_deployment_has_its_own_price(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    deployment = "gpu=llama,price.input=1000,price.output=2000"
+    assert site.run("models", "set", "priced", "big", deployment, *PRICE) == 0
+    capsys.readouterr()
+    assert site.run("models") == 0
+    assert "gpu=llama:1,price.input=1000" in capsys.readouterr().out
+    wait_until(lambda: site.call(site.far, "priced", "big") == 200, within=60)
+    wait_until(lambda: site.usage("app=priced").body["total"]["output"] == 3, within=60)
+    assert site.usage("app=priced").body["total"]["cost"] == 0.008
+
+
 def test_the_serving_cluster_has_the_metrics(site: Site) -> None:
     def samples(gateway: Gateway, name: str) -> list[float]:
         text = gateway.internal("/metrics/apps")[1].decode()
