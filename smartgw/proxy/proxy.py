@@ -277,13 +277,11 @@ class Proxy(ExchangeHandler):
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = exchange.call
-        if call is not None:
-            if _may_refuse_cap(exchange, call, head):
-                call.refusal = cap_refusal.HeldRefusal(head)
-                self._hold_refusal(exchange, call, payload, done)
-                return
-            call.refusal = None  # an earlier server may have broken off its error response
-        self._reply(exchange, head, payload, done)
+        if call is not None and _may_refuse_cap(exchange, call, head):
+            call.refusal = cap_refusal.HeldRefusal(head)
+            self._hold_refusal(exchange, call, payload, done)
+        else:
+            self._reply(exchange, head, payload, done)
 
     def _hold_refusal(
         self, exchange: Exchange, call: MeteredCall, payload: bytes, done: bool

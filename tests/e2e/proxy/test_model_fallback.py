@@ -425,11 +425,13 @@ def test_an_incomplete_error_does_not_affect_the_next_response(models: Models, s
         connection.send(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 100\r\n\r\n{")
         connection.close()
 
-    large = b"x" * 500_000
-    models.failing = {"a": cut_short, second: lambda to: to.reply(large)}
+    def in_chunks(connection: Connection) -> None:
+        head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+        connection.send(head, b"2\r\n{}\r\n0\r\n\r\n")
+
+    models.failing = {"a": cut_short, second: in_chunks}
     answer, hosts = models.call(models.catalog("a", second))
-    assert (answer.status, hosts) == (200, ["a", second])
-    assert answer.body == large
+    assert (answer.status, answer.body, hosts) == (200, b"{}", ["a", second])
 
 
 def test_nothing_is_retried_once_the_response_has_begun(models: Models) -> None:
