@@ -29,6 +29,14 @@ _DELIMITER: Final = re.compile(rb"[=;, ]")
 _UNSAFE: Final = re.compile(rb'[^!-~]|["<>\\]')
 _UNSAFE_IN_LIST: Final = re.compile(rb"""[^!-~]|["<>\\;,']""")
 _UNSAFE_IN_DECODED: Final = re.compile(rb"[^A-Za-z0-9._~@+:|-]")
+_NETWORK_PATH: Final = {
+    b"location": re.compile(rb"()//+"),
+    b"content-location": re.compile(rb"()//+"),
+    b"refresh": re.compile(rb"""([\d.]*[\s;,]*(?:url\s*=\s*)?['"]?)//+""", re.IGNORECASE),
+    b"link": re.compile(rb"(<)//+"),
+}
+"""For each header that holds a URL, a value whose URL names another site by starting with `//`.
+The group is the text before the URL."""
 _CACHED_BYTES: Final = 128
 """Length from which a cache lookup is cheaper than searching a value for unsafe bytes."""
 
@@ -65,7 +73,9 @@ class HeaderTemplate:
         self.placeholders = sum(isinstance(piece, str) for piece in self._pieces)
         # In a value such as `last={path}; Secure`, the client must not be able to add attributes.
         self._unsafe = _UNSAFE_IN_LIST if _DELIMITER.search(self._literal) else _UNSAFE
-        self._is_local_redirect = name.lower() == b"location" and not text.startswith("//")
+        self._network_path = _NETWORK_PATH.get(name.lower())
+        if self._network_path is not None and self._network_path.match(text.encode()):
+            self._network_path = None  # The rule itself names another site.
 
     def constant(self) -> bytes:
         """Return the header line of a value without placeholders."""
@@ -80,8 +90,8 @@ class HeaderTemplate:
             for piece in self._pieces
         ]
         value = b"".join(parts).strip(b" \t")
-        if self._is_local_redirect and value.startswith(b"//"):
-            value = b"/" + value.lstrip(b"/")  # Browsers would take it for another site.
+        if self._network_path is not None and (found := self._network_path.match(value)):
+            value = found[1] + b"/" + value[found.end() :]
         return b"%b: %b" % (self._name, value) if value else None
 
     def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:

@@ -61,6 +61,22 @@ def test_placeholders_cannot_inject_anything(plugged: Plugged) -> None:
     assert answer.one("location") == "/evil.example;Path=/"
 
 
+def test_a_path_never_sends_the_browser_to_another_site(plugged: Plugged) -> None:
+    response = {
+        "Refresh": "0; URL='{rest}'",
+        "Link": "<{rest}>; rel=preload",
+        "Content-Location": "{rest}",
+        "Location": "//cdn.example{rest}",
+    }
+    plugin = {"headers": {"response": {"set": response}}}
+    host = plugged.app({"routes": [route("/u/{id}", plugin)]})
+    answer = get(plugged, host, "/u/7//evil.example")
+    assert answer.one("refresh") == "0; URL='/evil.example'"
+    assert answer.one("link") == "</evil.example>; rel=preload"
+    assert answer.one("content-location") == "/evil.example"
+    assert answer.one("location") == "//cdn.example//evil.example"
+
+
 def test_placeholders_stay_within_the_head_limits(plugged: Plugged) -> None:
     host = plugged.app([{"headers": {"request": {"set": {"X-Long": "{path}" * 8}}}}])
     assert get(plugged, host).status == 200
