@@ -9,6 +9,7 @@ import errno
 import logging
 import math
 import os
+import re
 import select
 import socket
 import ssl
@@ -71,6 +72,8 @@ HEADS: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER: Final = 65_536
 """Bytes that wait to be written before reading from the other side stops."""
+
+_EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
 
 BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's, which adds fields of its own to a head that it has let through."""
@@ -325,6 +328,10 @@ class AppConnection(asyncio.Protocol):
             self._body = body_of(response.length)
             self._until_close = response.length == UNTIL_CLOSE
             self._keep_alive = response.keep_alive and self._request.version == HTTP_11
+            # llama-server closes the connection after an event stream without announcing it, which
+            # would fail a request that is sent at that moment.
+            if response.length == CHUNKED and _EVENT_STREAM.search(raw) is not None:
+                self._keep_alive = False
         self._client.on_head(raw, response)
         if self._client is not None and self._body is not None and self._body.done:
             self._end()
