@@ -2,11 +2,11 @@
 
 import sys
 
-from smartgw import native
+from smartgw.base.build import native
 
 native.install()
 
-from smartgw import cli  # noqa: E402 - what it imports is found compiled from here on
+from smartgw.commands import main as cli  # noqa: E402 - what it imports is found compiled from here on
 
 
 def main() -> int:

@@ -17,66 +17,67 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from smartgw import exhaustion, native
-from smartgw.admission.meter import Meter
-from smartgw.api.api import Api
-from smartgw.api.audit import Audit
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.server import ApiListeners
-from smartgw.api.tenants.checks import tenant_checks
-from smartgw.changes.acceptance import Acceptance
-from smartgw.config.limits import RatesConfig
-from smartgw.config.load import Settings, split_host_port
-from smartgw.gateway_bus import outage
-from smartgw.listeners import Listeners, acquire, refuse_clients
-from smartgw.listeners import ListeningSocket as Bound
-from smartgw.nameserver import Nameserver
-from smartgw.nats_monitor import NatsMonitor
-from smartgw.peers.follow import DirectoryFollower
-from smartgw.probes.service import Probes
-from smartgw.problems.changes import ChangeLog
-from smartgw.problems.counts import TrafficCounts
-from smartgw.problems.judge import judge as judge_problems
-from smartgw.problems.problem import OF_THE_GATEWAY, PartFault, ProblemId
-from smartgw.problems.report import GatewayReport, gateway_subject
-from smartgw.processes import handover
-from smartgw.processes.data_plane import LocalDataPlane, own_endpoints
-from smartgw.processes.drain import DrainController, DrainStep
-from smartgw.processes.known_hosts import KnownHosts
-from smartgw.processes.own_store import CounterStore
-from smartgw.processes.reload import Reloads, merge
-from smartgw.processes.tunnel_control import HostTunnels
-from smartgw.processes.worker_pool import WorkerPool
+from smartgw.base.build import native
+from smartgw.base.identity import host_update, identity_of, own_identity, pool_settings
+from smartgw.base.os import exhaustion
+from smartgw.base.os.listeners import Listeners, acquire, refuse_clients
+from smartgw.base.os.listeners import ListeningSocket as Bound
+from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, Readiness, judge
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.telemetry.counters import Counters, exported
+from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import OF_THE_GATEWAY, PartFault, ProblemId
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.base.vault import make_vault
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.server import ApiListeners
+from smartgw.control.health.changes import ChangeLog
+from smartgw.control.health.heartbeat import GatewayReport, gateway_subject
+from smartgw.control.health.monitor import ProblemWatch
+from smartgw.control.health.nats_monitor import NatsMonitor
+from smartgw.control.health.root_cause import judge as judge_problems
+from smartgw.control.health.status import Facts, families, sections
+from smartgw.control.sync.applier import Acceptance
+from smartgw.control.workers import handover
+from smartgw.control.workers.embedded_valkey import CounterStore
+from smartgw.control.workers.pool import WorkerPool
+from smartgw.control.workers.reload import Reloads, merge
+from smartgw.features.clusters.directory import DirectoryFollower
+from smartgw.features.dns.service import Nameserver
+from smartgw.features.hosts.cache import DiscoveryState, lag_families, lagging
+from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw.features.hosts.trust import Trust
+from smartgw.features.probes.service import Probes
+from smartgw.features.rollouts.service import Rollouts
+from smartgw.features.tenants.checks import tenant_checks
+from smartgw.features.tunnels.service import HostTunnels
 from smartgw.proxy.explain import Question
-from smartgw.readiness import FILL_SECONDS, FirstFill, Phase, Readiness, judge
-from smartgw.rollouts.service import Rollouts
-from smartgw.routing.clusters import ClusterView
-from smartgw.routing.reserved import Reserved
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.worker.data_plane import LocalDataPlane, own_endpoints
+from smartgw.proxy.worker.drain import DrainController, DrainStep
+from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
 from smartgw.state import predecessor
+from smartgw.state.bus import outage
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.shared import FollowedState, SharedState, reserved
-from smartgw.state.state import DiscoveryState, lag_families, lagging
+from smartgw.state.service import FollowedState, SharedState, reserved
 from smartgw.state.store import Store
-from smartgw.state.vault import make_vault
-from smartgw.status import Facts, families, sections
-from smartgw.telemetry.counters import Counters, exported
-from smartgw.telemetry.metrics import Family
 from smartgw.transport.upstream.peer_reach import PeerReach
-from smartgw.trust import Trust
-from smartgw.watch import ProblemWatch
-from smartgw.wiring import host_update, identity_of, own_identity, pool_settings
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.opening import PLACE_BYTES
 
 if TYPE_CHECKING:
-    from smartgw.certificates.orders import CertificateOrders
-    from smartgw.certificates.wiring import OrderedCertificates
-    from smartgw.domain_checks.watcher import DomainWatcher
+    from smartgw.features.certificates.acme.orders import CertificateOrders
+    from smartgw.features.certificates.wiring import OrderedCertificates
+    from smartgw.features.domains.service import DomainWatcher
     from smartgw_certs.pending import PendingOrder
 
 _SETTLE_MARGIN = 1.0
@@ -289,7 +290,9 @@ class SmartGateway:
         if settings.trust.mode == "enrolment":
             self._trust = Trust(settings.trust.file, settings.cluster, self._declare)
         if settings.state.sources:
-            from smartgw.apart.state import ApartState  # late, for few gateways stand apart
+            from smartgw.features.remote.state import (
+                ApartState,  # late, for few gateways stand apart
+            )
 
             self._shared = apart = ApartState(settings, self.acceptance, self._completed)
         elif settings.state.bucket:
@@ -532,7 +535,7 @@ class SmartGateway:
             await self._worker_pool.refresh()
 
     def status(self) -> Mapping[str, Any]:
-        """See `smartgw.api.gateway.GatewayView`."""
+        """See `smartgw.control.feature.GatewayView`."""
         settings = self.settings
         return {
             "gateway": {
@@ -580,7 +583,7 @@ class SmartGateway:
         )
 
     def faults(self) -> Iterator[PartFault]:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         now = time.monotonic()
         bus, plane, pool = self._bus, self._local_plane, self._worker_pool
         if bus is not None:
@@ -636,7 +639,7 @@ class SmartGateway:
         durable, peers = self.durable, self.directory
         if self._domains is None and durable is not None and peers is not None:
             # Most gateways have no domain, and start sooner without.
-            from smartgw.domain_checks.wiring import make_watcher
+            from smartgw.features.domains.wiring import make_watcher
 
             self._domains = make_watcher(
                 *(lambda: self.settings, durable),
@@ -678,7 +681,7 @@ class SmartGateway:
 
     @property
     def desired(self) -> Desired | None:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         return None if self._shared is None else self._shared.source.desired
 
     @property
@@ -689,28 +692,28 @@ class SmartGateway:
 
     @property
     def mode(self) -> str:
-        """See `smartgw.problems.report.GatewayReport`."""
+        """See `smartgw.control.health.heartbeat.GatewayReport`."""
         if self._shared is not None and self._shared.known and not self._shared.source.live:
             return "last_good"
         return "live" if self._complete else "starting"
 
     def skewed(self) -> Sequence[HostRecord]:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         found = self._discovery
         return () if found is None else found.wrong_clocks.shown((), time.monotonic())
 
     def duplicates(self) -> Iterable[tuple[str, str]]:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         found = self._discovery
         return () if found is None else found.duplicates.lasting(time.monotonic())
 
     def take_traffic(self) -> TrafficCounts:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         pool = self._worker_pool
         return self._own.log.take_traffic() if pool is None else pool.take_traffic()
 
     def doubt_access(self) -> None:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         age = None if self._shared is None else self._shared.source.age
         self._data_plane.doubt_access(age is not None and age > self.settings.access.stale)
 
@@ -746,7 +749,7 @@ class SmartGateway:
         return own if worker_pool is None else worker_pool.counters(exported(own))
 
     def figures(self) -> Facts:
-        """See `smartgw.watch.Watched`."""
+        """See `smartgw.control.health.monitor.Watched`."""
         own, worker_pool, bus = self._own, self._worker_pool, self._bus
         log = own.log.written, own.log.dropped
         return Facts(
@@ -781,7 +784,7 @@ class SmartGateway:
         self._data_plane.declare(apps, self._complete)
 
     async def settle(self) -> None:
-        """See `smartgw.changes.acceptance.Accepting`."""
+        """See `smartgw.control.sync.applier.Accepting`."""
         await self._data_plane.in_force()
         await self.dns.zones.in_force()
         if self.rollouts is not None:
@@ -869,7 +872,7 @@ class SmartGateway:
 
     def _order_certificates(self, settings: Settings) -> "OrderedCertificates":
         # Late, for `acme` takes memory that others need not spend.
-        from smartgw.certificates.wiring import OrderedCertificates
+        from smartgw.features.certificates.wiring import OrderedCertificates
 
         vault, shared, local_plane = make_vault(settings), self._shared, self._own
         assert vault is not None, "the settings name a key"

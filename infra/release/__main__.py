@@ -20,7 +20,7 @@ from pathlib import Path
 
 from infra.release import artefacts, gate
 from infra.release.artefacts import Builder, call
-from smartgw.installation import record
+from smartgw.base.build import record
 
 SUMS, REPORT = "SHA256SUMS", "vulnerabilities.txt"
 EXAMPLES = """\

@@ -21,8 +21,7 @@ from packaging.tags import sys_tags
 # The source that is being built, not a version that may be installed.
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from smartgw import native
-from smartgw.installation import compiler, record
+from smartgw.base.build import compiler, native, record
 
 OLDEST_GLIBC = 17
 """2.17: installers know no older tag for Arm."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from smartgw.installation import record
+from smartgw.base.build import record
 
 Component = dict[str, Any]
 PROJECT = "smart-gateway"
@@ -49,7 +49,7 @@ def python_packages() -> Iterator[Component]:
 
 def page_libraries() -> Iterator[Component]:
     """Yield the JavaScript of others that the operators' page includes."""
-    table = (record.ROOT / "smartgw/api/page/files/README.md").read_text()
+    table = (record.ROOT / "smartgw/features/dashboard/files/README.md").read_text()
     for name, version, licence in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
         yield _component("npm", name, version, [{"expression": licence}])
 

@@ -20,8 +20,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote
 
-from smartgw.api.callers.operator_proof import FILE_NAME, proof
-from smartgw.cli import CommandError
+from smartgw.cli.errors import CommandError
+from smartgw.cli.operator_proof import FILE_NAME, proof
 from smartgw_hosts.protocol.addresses import authority_of
 
 TOKEN_VARIABLE = "SMARTGW_TOKEN"

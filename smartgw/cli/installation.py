@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from smartgw.cli import layout
-from smartgw.cli.endpoint import ApiEndpoint, ask, ask_each, done
+from smartgw.cli import output as layout
+from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
 
 CLUSTER_HEADS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 GATEWAY_HEADS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")

@@ -11,8 +11,9 @@ import stat
 import tomllib
 from pathlib import Path
 
-from smartgw import scratch
-from smartgw.cli import CommandError, credentials
+from smartgw.base.os import scratch
+from smartgw.cli import credentials
+from smartgw.cli.errors import CommandError
 
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"

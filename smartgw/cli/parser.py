@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from smartgw.cli.layout import WIDTH, complain
+from smartgw.cli.output import WIDTH, complain
 from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
 

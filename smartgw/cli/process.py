@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from smartgw.cli.layout import folded, width
+from smartgw.cli.output import folded, width
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 

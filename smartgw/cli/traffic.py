@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from smartgw.cli.endpoint import ApiEndpoint, ask, ask_each, done
-from smartgw.cli.layout import beside, table
+from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
+from smartgw.cli.output import beside, table
 
 MAX_ROWS: Final = 20
 MAX_REQUESTS: Final = 5

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from smartgw.problems.counts import SideKey, TrafficCounts
+from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
 from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, wrong_request
 
 FLUSH_INTERVAL = 0.1

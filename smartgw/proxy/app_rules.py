@@ -6,19 +6,19 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
-from smartgw.config.proxies import FROM_PROXIES
-from smartgw.plugins.catalogue import read_plugin
-from smartgw.plugins.plugin import Plugin
-from smartgw.routing.names import canonical_label
+from smartgw.base.hostnames import canonical_label
+from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal
+from smartgw.base.settings.trusted_headers import FROM_PROXIES
+from smartgw.base.vault import Vault, reveal
+from smartgw.features.tenants.records import Secret
+from smartgw.proxy.plugins.plugin import Plugin
+from smartgw.proxy.plugins.registry import read_plugin
+from smartgw.routing.rules.document import Rules, RulesFault, RulesRefused
+from smartgw.routing.rules.form import RulesForm
+from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.reader import Readers, read_plugins, read_rules
+from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, PlatformUpdate
-from smartgw.rules.document import Rules, RulesFault, RulesRefused
-from smartgw.rules.form import RulesForm
-from smartgw.rules.plugin_entry import PluginEntry
-from smartgw.rules.reader import Readers, read_plugins, read_rules
-from smartgw.rules.table import RouteTable
-from smartgw.state.vault import Vault, reveal
-from smartgw.tenants.records import Secret
-from smartgw.tenants.secret_names import MAX_REVEALED_BYTES, Reveal
 from smartgw.transport import headers
 from smartgw_hosts.http.heads import HOST, KEPT, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object

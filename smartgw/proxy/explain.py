@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
-from smartgw.calls.call import MeteredCall
-from smartgw.errors import ANSWERS, REFUSED_MESSAGE, Reason, counted
+from smartgw.base.errors import ANSWERS, REFUSED_MESSAGE, Reason, counted
+from smartgw.features.apps.describe import match_text
+from smartgw.features.metering.data.call import MeteredCall
 from smartgw.proxy import upstreams
+from smartgw.proxy.limits.filter import UNLIMITED
 from smartgw.proxy.load_balancer import fails
-from smartgw.proxy.rate_limit import UNLIMITED
 from smartgw.proxy.sticky import reason_of
 from smartgw.routing import cors
-from smartgw.routing.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
+from smartgw.routing.clusters.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
-from smartgw.rules.in_words import match_text
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
 from smartgw_hosts.http.heads import Bounds, MessageRefused, parse_request
@@ -28,7 +28,7 @@ from smartgw_hosts.protocol.challenge import Proof
 
 if TYPE_CHECKING:
     from smartgw.proxy.proxy import Proxy
-    from smartgw.rules.routed import DeployedCall, Routed
+    from smartgw.routing.rules.routed import DeployedCall, Routed
 
 MAX_ROUTES: Final = 20
 

@@ -9,41 +9,41 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from smartgw import descriptors
-from smartgw.admission.budgets import METERED
-from smartgw.admission.sharing import FairShare, connection_limits, may_have_more
-from smartgw.callers.keys import DEFAULT_TENANT
-from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason
+from smartgw.base.fair_share import FairShare, connection_limits, may_have_more
+from smartgw.base.hostname import hostname_of
+from smartgw.base.os import descriptors
+from smartgw.features.metering.data.default_catalog import default_catalog
+from smartgw.features.metering.data.filter import CallMeter
+from smartgw.features.metering.data.models import Catalogues
+from smartgw.features.metering.data.stored_responses import StoredResponses
 from smartgw.proxy import edge
-from smartgw.proxy.authenticator import Authenticator, reaches_tenant
-from smartgw.proxy.call_meter import CallMeter
-from smartgw.proxy.catalogues import Catalogues
-from smartgw.proxy.default_catalog import default_catalog
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.proxy.auth.filter import Authenticator, reaches_tenant
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.https import HttpsRules
+from smartgw.proxy.limits.budgets import METERED
+from smartgw.proxy.limits.filter import Limits
 from smartgw.proxy.plugins.runner import PluginRunner
-from smartgw.proxy.rate_limit import Limits
 from smartgw.proxy.router import Router
-from smartgw.proxy.stored_responses import StoredResponses
 from smartgw.proxy.upstreams import OFF
 from smartgw.routing import cors
-from smartgw.routing.hostname import hostname_of
+from smartgw.routing.canary import RolloutSide
 from smartgw.routing.policy import AppState
+from smartgw.routing.rules.egress import is_from_tenant
+from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.routed import Routed
+from smartgw.routing.rules.table import Missing
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.routing.trial import RolloutSide
 from smartgw.routing.wellknown import is_reserved
-from smartgw.rules.plugin_entry import PluginEntry
-from smartgw.rules.routed import Routed
-from smartgw.rules.table import Missing
-from smartgw.tenants.egress import is_from_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
     from smartgw.proxy.tracer import Tracer
 
 _MAX_HOSTNAMES = 4_096

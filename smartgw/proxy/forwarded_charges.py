@@ -8,10 +8,10 @@ or a rewrite, neither says what the client called, so the sender adds `x-smartgw
 from typing import Final
 from urllib.parse import quote, unquote
 
-from smartgw.calls.operations import FORMATS, CallFormat
+from smartgw.features.metering.data.operations import FORMATS, CallFormat
 from smartgw.routing.policy import AppState
+from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
 PAID: Final = 0

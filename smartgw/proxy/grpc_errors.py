@@ -3,7 +3,7 @@
 from typing import Final
 from urllib.parse import quote
 
-from smartgw.errors import ErrorAnswer, Reason
+from smartgw.base.errors import ErrorAnswer, Reason
 from smartgw.transport.grpc_web import GrpcWebCall
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import RequestHead

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
 from smartgw.transport.exchange import Exchange, FilterAction
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
     from smartgw_certs.pending import PendingOrder
 
 _ACME: Final = b"/.well-known/acme-challenge/"

@@ -7,12 +7,13 @@ from dataclasses import replace
 from email.utils import formatdate
 from typing import Final
 
-from smartgw import errors
-from smartgw.errors import ANSWERS, ErrorAnswer, Reason
+from smartgw.base import errors
+from smartgw.base.errors import ANSWERS, ErrorAnswer, Reason
 from smartgw.proxy import grpc_errors
-from smartgw.routing import cors, forward_status
-from smartgw.routing.clusters import ClusterView
-from smartgw.routing.forward_tokens import ForwardToken
+from smartgw.routing import cors
+from smartgw.routing.clusters import forward_status
+from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, Sent

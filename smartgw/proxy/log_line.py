@@ -9,12 +9,12 @@ from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
 from typing import TYPE_CHECKING, Final
 
-from smartgw.callers.credentials import masked
-from smartgw.errors import Reason
-from smartgw.problems.counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
-from smartgw.problems.model_counts import CallReport, labels_of
-from smartgw.problems.requests import MAX_PATH, SLOW, WrongRequest
-from smartgw.telemetry.outcomes import outcome_of
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.failed_requests import MAX_PATH, SLOW, WrongRequest
+from smartgw.base.telemetry.model_counts import CallReport, labels_of
+from smartgw.base.telemetry.outcomes import outcome_of
+from smartgw.base.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
+from smartgw.routing.credentials import masked
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ Entry = tuple[
     bytes,  # request id: nothing in it needs escaping
     str | None,  # app id
     str | None,  # host id
-    str | None,  # the reason of an error of our own (smartgw.errors)
+    str | None,  # the reason of an error of our own (smartgw.base.errors)
     bytes | None,  # User-Agent
     str | None,  # id of the cluster that answered, None when the gateway did itself
     str | None,  # why it was forwarded to that cluster: affinity or failover

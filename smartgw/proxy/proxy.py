@@ -8,15 +8,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from smartgw.callers.credentials import SUBPROTOCOLS
-from smartgw.calls import cap_refusal
-from smartgw.calls.call import MeteredCall
-from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason, shed
-from smartgw.field_names import without_names
-from smartgw.plugins.body import too_large
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason, shed
+from smartgw.base.header_names import without_names
+from smartgw.base.telemetry.counters import Counters
+from smartgw.features.metering.data import cap_refusal
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.stored_responses import reason_for_client
 from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.filters import Filters
+from smartgw.proxy.limits.filter import UNLIMITED
 from smartgw.proxy.local_reply import (
     Date,
     answer_to,
@@ -29,12 +30,11 @@ from smartgw.proxy.local_reply import (
     tell_sender,
 )
 from smartgw.proxy.log_line import entry_of
-from smartgw.proxy.rate_limit import UNLIMITED
+from smartgw.proxy.plugins.body import too_large
 from smartgw.proxy.router import Router
-from smartgw.proxy.stored_responses import reason_for_client
 from smartgw.routing import cors
-from smartgw.rules.routed import Encoder, PluginResponse, Routed
-from smartgw.telemetry.counters import Counters
+from smartgw.routing.credentials import SUBPROTOCOLS
+from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -48,7 +48,7 @@ from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
     from smartgw.proxy.access_log import AccessLog
     from smartgw.transport.upstream.pool import Pools
 

@@ -10,19 +10,26 @@ import time
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw.calls.fallback import DECLINED, Fallback, SavedResponse
-from smartgw.calls.response_ids import NO_CLUSTER, Home, tag_of
-from smartgw.capacity import limit_named_in
-from smartgw.errors import Reason
-from smartgw.models.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
+from smartgw.base.capacity import limit_named_in
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.counters import FallbackCause
+from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
+from smartgw.features.metering.data.fallback import DECLINED, Fallback, SavedResponse
+from smartgw.features.metering.data.filter import for_host
+from smartgw.features.metering.data.response_ids import NO_CLUSTER, Home, tag_of
+from smartgw.features.metering.data.stored_responses import home_of
 from smartgw.proxy import sticky, upstreams
-from smartgw.proxy.call_meter import for_host
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.load_balancer import FAILURES, pick
-from smartgw.proxy.stored_responses import home_of
-from smartgw.routing.attempt_reasons import NO_HOST, NOBODY, OF_A_PEER, OURS, OUTCOMES, UNREACHABLE
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.failover import (
+from smartgw.routing.clusters.attempt_reasons import (
+    NO_HOST,
+    NOBODY,
+    OF_A_PEER,
+    OURS,
+    OUTCOMES,
+    UNREACHABLE,
+)
+from smartgw.routing.clusters.failover import (
     Attempt,
     Failover,
     NextAction,
@@ -30,10 +37,9 @@ from smartgw.routing.failover import (
     Place,
     RetryPlan,
 )
-from smartgw.routing.forward_status import parse
-from smartgw.routing.forward_tokens import ForwardToken, TokenKind
-from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
-from smartgw.routing.tunnel_retries import (
+from smartgw.routing.clusters.forward_status import parse
+from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.tunnel_retries import (
     NOT_BEGUN,
     Begun,
     Elsewhere,
@@ -41,8 +47,9 @@ from smartgw.routing.tunnel_retries import (
     TunnelRetry,
     after_failure,
 )
-from smartgw.rules.routed import DeployedCall, Routed
-from smartgw.telemetry.counters import FallbackCause
+from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.routing.rules.routed import DeployedCall, Routed
+from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,

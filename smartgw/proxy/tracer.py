@@ -8,14 +8,14 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from smartgw.http_client import GivenAddresses
+from smartgw.base.http_client import GivenAddresses
+from smartgw.base.telemetry.traces import Trace, attributes, read_parent
 from smartgw.proxy.log_line import TARGET, Entry
-from smartgw.telemetry.traces import Trace, attributes, read_parent
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
 
 MOST_WAITING: Final = 2_048
 """Requests whose spans wait. Of more, the oldest are dropped."""

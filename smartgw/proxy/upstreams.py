@@ -6,18 +6,18 @@ import secrets
 from collections.abc import Sequence
 from typing import Final, cast
 
-from smartgw.errors import Reason
-from smartgw.plugins.header_values import escape_path
-from smartgw.plugins.headers import FieldChanges, change_request
-from smartgw.plugins.templates import placeholder_value
+from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
+from smartgw.proxy.plugins.header_values import escape_path
+from smartgw.proxy.plugins.headers import FieldChanges, change_request
+from smartgw.proxy.plugins.templates import placeholder_value
 from smartgw.routing.policy import AppState, StickyBy
+from smartgw.routing.rules.document import HOSTS, OtherApp
+from smartgw.routing.rules.paths import behind
+from smartgw.routing.rules.routed import Routed
+from smartgw.routing.rules.weights import upstreams_of
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import is_reserved
-from smartgw.rules.document import HOSTS, OtherApp
-from smartgw.rules.paths import behind
-from smartgw.rules.routed import Routed
-from smartgw.rules.weights import upstreams_of
 from smartgw.transport.exchange import SAFE_METHODS, Exchange
 from smartgw.transport.headers import first_value
 from smartgw.transport.upstream.pool import HostPool

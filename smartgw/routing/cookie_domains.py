@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 
 
 class ParentDomains:

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from smartgw.callers.terms import AppTerms
-from smartgw.rules.table import RouteTable
-from smartgw.tenants.egress import Networks
+from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.rules.egress import Networks
+from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
 
 STICKY_COOKIE: Final = b"smartgw_host"

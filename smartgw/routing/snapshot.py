@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from smartgw.callers.keys import DEFAULT_TENANT
+from smartgw.base.persistent_map import PersistentMap
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.cookie_domains import ParentDomains
-from smartgw.routing.persistent_map import PersistentMap
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
-from smartgw.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits
-from smartgw.tenants.egress import Networks
+from smartgw.routing.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits
+from smartgw.routing.rules.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import dns_label
 

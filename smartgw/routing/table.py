@@ -14,12 +14,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw.callers.keys import DEFAULT_TENANT
-from smartgw.problems.sharded import ShardedDict
+from smartgw.base.reserved_names import Reserved, default_label
+from smartgw.base.telemetry.sharded_dict import ShardedDict
+from smartgw.features.tenants.records import Secret
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.routing.reserved import Reserved, default_label
 from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
-from smartgw.tenants.records import Secret
 from smartgw_hosts.protocol.enrolment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 

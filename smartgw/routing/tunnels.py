@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from smartgw.features.tunnels.admission import OpeningNonce
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.tunnel.judge import OpeningNonce
 from smartgw_hosts.tunnel.opening import OpeningFault, TunnelOpening
 
 TUNNEL: Final = "tunnel"

@@ -13,17 +13,43 @@ from ipaddress import ip_network
 from itertools import islice
 from typing import Final, TypeVar
 
-from smartgw.bundles.checksums import Checksums
-from smartgw.callers.key_records import key_key
-from smartgw.callers.keys import DEFAULT_TENANT, ApiKey
-from smartgw.domains.names import WILDCARD, wildcard_of
-from smartgw.rollouts.core.pieces import RolloutPiece
-from smartgw.routing.persistent_map import MapBuilder, PersistentMap
+from smartgw.base.persistent_map import MapBuilder, PersistentMap
+from smartgw.base.secrets import secrets_in
+from smartgw.features.apps.rule_records import (
+    PLATFORM,
+    RULES,
+    RulesHead,
+    RulesPart,
+    ruled_app,
+    rules_key,
+    rules_part_key,
+)
+from smartgw.features.dns.records import INVENTORY_ORIGIN, ZoneHead, ZonePart, origin_of_key
+from smartgw.features.domains.names import WILDCARD, wildcard_of
+from smartgw.features.domains.records import (
+    DOMAINS,
+    DomainClaim,
+    DomainProber,
+    domain_key,
+    prober_key,
+)
+from smartgw.features.hosts.drain_records import DRAINS, HostDrain
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.keys.records import key_key
+from smartgw.features.rollouts.records import RolloutPiece
+from smartgw.features.tenants.records import (
+    SECRETS,
+    GatewayApart,
+    Secret,
+    Tenant,
+    secret_key,
+    tenant_key,
+)
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
-from smartgw.state.domain_records import DOMAINS, DomainClaim, DomainProber, domain_key, prober_key
-from smartgw.state.drain_records import DRAINS, HostDrain
-from smartgw.state.records import (
+from smartgw.state.disk.checksums import Checksums
+from smartgw.state.kinds import (
     App,
     Record,
     RecordKind,
@@ -35,20 +61,7 @@ from smartgw.state.records import (
     encode,
     names_in,
 )
-from smartgw.state.rule_records import (
-    PLATFORM,
-    RULES,
-    RulesHead,
-    RulesPart,
-    ruled_app,
-    rules_key,
-    rules_part_key,
-)
-from smartgw.state.zone_records import INVENTORY_ORIGIN, ZoneHead, ZonePart, origin_of_key
-from smartgw.tenants.records import SECRETS, GatewayApart, Secret, Tenant, secret_key, tenant_key
-from smartgw.tenants.secret_names import secrets_in
 from smartgw_hosts.protocol.enrolment import Enrolment
-from smartgw_hosts.tunnel.tokens import EnrolmentToken
 
 R = TypeVar("R", bound=Record)
 StateChange = Mapping[str, Record | None]

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.durable import Authorship, PastWrite
+from smartgw.state.interface import Authorship, PastWrite
 
 HISTORY: Final = BucketKind.STATE.history
 """Versions of a record that the bucket keeps, so that changes can be rolled back."""

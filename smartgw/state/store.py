@@ -14,9 +14,12 @@ from itertools import islice
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from smartgw.callers.keys import ApiKey
-from smartgw.problems.problem import PartFault, ProblemId
-from smartgw.routing.reserved import Reserved
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.changes.managers import Inventories, created_keys, is_live
+from smartgw.features.dns.records import is_inventory
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state import jetstream
 from smartgw.state.desired import (
     Desired,
@@ -27,7 +30,7 @@ from smartgw.state.desired import (
     claims_of,
     mark_of,
 )
-from smartgw.state.durable import (
+from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeCheck,
     ChangePlan,
@@ -40,16 +43,13 @@ from smartgw.state.durable import (
     authorship,
     without_authorship,
 )
-from smartgw.state.exposure import keep_internal
-from smartgw.state.follow import BucketFollower, Lost, bucket_lost
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.managers import Inventories, created_keys, is_live
-from smartgw.state.records import App, Record, RecordKind, encode, key_of, kind_of, subject_of
+from smartgw.state.kinds import App, Record, RecordKind, encode, key_of, kind_of, subject_of
+from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
-from smartgw.state.zone_records import is_inventory
+from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
 from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.bus.requests import AnswerLost, BusRequests
 from smartgw_hosts.tasks import wait_at_most
 
 ANSWER_TIMEOUT: Final = 2.0

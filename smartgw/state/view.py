@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from smartgw import memory
+from smartgw.base.os import memory
 from smartgw.state.desired import (
     Desired,
     Draft,

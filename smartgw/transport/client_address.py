@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network
 
-from smartgw.client_ip import ip_of
-from smartgw.routing.forward_tokens import ForwardToken
+from smartgw.base.client_ip import ip_of
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.transport.forward_marks import ForwardVerifier, LinkEnd
 from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw.transport.headers import FORWARDED_HOST, LINK

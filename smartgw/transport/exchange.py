@@ -10,22 +10,22 @@ from collections.abc import Callable
 from enum import Enum, IntEnum, auto
 from typing import Final
 
-from smartgw.admission.budgets import identity_key
-from smartgw.admission.callers import caller_of
-from smartgw.admission.limit_fields import LimitFields
-from smartgw.callers.consumer import Consumer, ValidCredential
-from smartgw.calls.call import MeteredCall
-from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason
-from smartgw.routing.clusters import ClusterView
-from smartgw.routing.failover import RetryPlan
-from smartgw.routing.forward_tokens import ForwardToken, TokenKind
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_key import caller_of
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.traces import Trace
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.proxy.limits.budgets import identity_key
+from smartgw.routing.canary import RolloutSide
+from smartgw.routing.clusters.failover import RetryPlan
+from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.consumer import Consumer, ValidCredential
+from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.routing.trial import RolloutSide
-from smartgw.rules.routed import PluginResponse, Routed
-from smartgw.telemetry.counters import Counters
-from smartgw.telemetry.traces import Trace
 from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.limit_headers import LimitFields
 from smartgw_hosts import guard
 from smartgw_hosts.http.heads import HTTP_11, FieldNames, RequestHead, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue

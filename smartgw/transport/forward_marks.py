@@ -6,9 +6,15 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from smartgw.routing import peer_hello
-from smartgw.routing.forward_tokens import NONCE_BYTES, ForwardToken, Keyring, TokenFault, verify
-from smartgw.telemetry.counters import Counters
+from smartgw.base.telemetry.counters import Counters
+from smartgw.routing.clusters import peer_hello
+from smartgw.routing.clusters.forward_tokens import (
+    NONCE_BYTES,
+    ForwardToken,
+    Keyring,
+    TokenFault,
+    verify,
+)
 from smartgw_hosts.http.heads import RequestHead
 
 _COMMA: Final = 0x2C

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 
-from smartgw.routing.hostname import hostname_of
+from smartgw.base.hostname import hostname_of
 from smartgw.transport.headers import (
     FORWARDED,
     FORWARDED_FOR,

@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from smartgw.callers.credentials import FIELDS, SUBPROTOCOLS
-from smartgw.field_names import HOP_BY_HOP, LIMITS, RESERVED
+from smartgw.base.header_names import HOP_BY_HOP, LIMITS, RESERVED
+from smartgw.routing.credentials import FIELDS, SUBPROTOCOLS
 from smartgw_hosts.http.heads import (
     ALIKE,
     CHUNKED,

@@ -8,12 +8,12 @@ import asyncio
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Final, Protocol
 
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ExchangeHandler
 
 if TYPE_CHECKING:
-    from smartgw.config import fields
+    from smartgw.base.settings import core as fields
 
 NEVER: Final = float("inf")
 _SLOTS: Final = 10

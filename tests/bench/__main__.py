@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from smartgw.demo.children import Died, ProcessGuard
+from smartgw.commands.demo.children import Died, ProcessGuard
 from tests.bench import callers, dns_report, dns_stage, history, measure, plot, report
 from tests.bench.cases import (
     CALLED,

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from smartgw.cli.endpoint import ApiEndpoint, ask, done
+from smartgw.cli.client import ApiEndpoint, ask, done
 from tests.bench.cases import CALLED, CHAT_CALL
 from tests.bench.measure import Turn
 from tests.bench.ours import RULES, with_settings

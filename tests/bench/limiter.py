@@ -20,14 +20,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from smartgw import native
+from smartgw.base.build import native
 
 if __name__ == "__main__":
     native.install()  # as `smartgw` does, before anything that may be compiled is imported
 
-from smartgw.config.load import Settings
-from smartgw.demo.children import ProcessGuard
-from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.base.settings.load import Settings
+from smartgw.commands.demo.children import ProcessGuard
+from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange, no_request

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from smartgw.processes.parent import die_with
+from smartgw.base.os.parent import die_with
 from tests.bench.cases import ECHO_HOSTNAME, Case
 
 _UNITS = {"us": 1.0, "ms": 1e3, "s": 1e6, "m": 60e6, "h": 3600e6}

@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from smartgw.cli.endpoint import ApiEndpoint, ask, done
-from smartgw.scratch import write_private
+from smartgw.base.os.scratch import write_private
+from smartgw.cli.client import ApiEndpoint, ask, done
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.formula import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case

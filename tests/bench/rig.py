@@ -16,9 +16,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from smartgw.demo.children import Child, ProcessGuard, end, wait_for
-from smartgw.demo.cluster import Ports
-from smartgw.scratch import write_private
+from smartgw.base.os.scratch import write_private
+from smartgw.commands.demo.children import Child, ProcessGuard, end, wait_for
+from smartgw.commands.demo.cluster import Ports
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH
 from tests.bench.cases import (

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smartgw.scratch import write_private
+from smartgw.base.os.scratch import write_private
 from smartgw_certs.local import new_authority
 from tests.bench.cases import BASE_DOMAIN, HOSTNAME
 

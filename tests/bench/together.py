@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from smartgw.processes.parent import die_with
+from smartgw.base.os.parent import die_with
 from tests.bench.site import Launch
 
 

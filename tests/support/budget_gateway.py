@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
 
-from smartgw.demo.model import MODELS, answer
+from smartgw.commands.demo.model import MODELS, answer
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
 from tests.support.raw_http import Answer, Downstream
 from tests.support.servers import Nats

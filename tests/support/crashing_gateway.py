@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.app import SmartGateway
-from smartgw.processes import handover
+from smartgw.control.workers import handover
 
 _HOOKS = {
     "ask": (handover, "ask"),

@@ -19,7 +19,13 @@ class DemoHost(Server):
 
     def command(self) -> list[str]:
         return [
-            *(sys.executable, "-m", "smartgw.demo.app", "--cluster", self.cluster.cluster_id),
+            *(
+                sys.executable,
+                "-m",
+                "smartgw.commands.demo.app",
+                "--cluster",
+                self.cluster.cluster_id,
+            ),
             *("--host-id", self.host_id, "--key", str(self.key), "--app", self.app),
             *("--bus", self.cluster.nats.url, "--state", str(self.folder)),
         ]

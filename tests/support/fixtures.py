@@ -47,7 +47,12 @@ def make_host(cluster: Cluster) -> Iterator[MakeHost]:
 @pytest.fixture
 def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
     """For stores in this process whose bus never freezes: a slow machine is no store that fails."""
-    for name in ("store.LONGEST", "store.ANSWER_TIMEOUT", "follow.ANSWER_TIMEOUT", "follow.SILENT"):
+    for name in (
+        "store.LONGEST",
+        "store.ANSWER_TIMEOUT",
+        "watcher.ANSWER_TIMEOUT",
+        "watcher.SILENT",
+    ):
         monkeypatch.setattr(f"smartgw.state.{name}", PATIENCE)
     monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)
 
@@ -62,7 +67,7 @@ def chromium() -> Iterator[Chromium]:
 @pytest.fixture(autouse=True)
 def _no_local_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep commands in the test process from finding the gateways of concurrent tests."""
-    monkeypatch.setattr("smartgw.scratch.folders_in_use", lambda users: [])
+    monkeypatch.setattr("smartgw.base.os.scratch.folders_in_use", lambda users: [])
     monkeypatch.setattr(
         "smartgw.cli.local_gateway.SYSTEM_CONFIG", Path("/nonexistent/smartgw.toml")
     )

@@ -24,8 +24,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.endpoint import ApiEndpoint, Unreachable, _ask
-from smartgw.config import fields, limits
+from smartgw.base.settings import core as fields
+from smartgw.base.settings import limits
+from smartgw.cli.client import ApiEndpoint, Unreachable, _ask
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode

@@ -8,14 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.callers.keys import ApiKey, digest_of, make_text
-from smartgw.callers.terms import read_terms
-from smartgw.config.load import Settings
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.app_rules import ruled
+from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
+from smartgw.routing.access_policy import read_terms
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
-from smartgw.state.records import register
-from smartgw.telemetry.counters import Counters
+from smartgw.state.kinds import register
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import Downstream, Exchange
 from smartgw.transport.forward_marks import ForwardVerifier

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.listeners import HTTP, ListeningSocket
-from smartgw.processes.data_plane import LocalDataPlane
+from smartgw.base.os.listeners import HTTP, ListeningSocket
+from smartgw.base.settings.load import Settings
+from smartgw.features.apps.rule_records import RulesHead, RulesPart, cut
+from smartgw.features.dns.records import ID_BYTES, part_name
+from smartgw.features.tenants.records import Tenant
+from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
-from smartgw.state.records import Record, encode, key_of, register
-from smartgw.state.rule_records import RulesHead, RulesPart, cut
-from smartgw.state.zone_records import ID_BYTES, part_name
-from smartgw.tenants.records import Tenant
+from smartgw.state.kinds import Record, encode, key_of, register
 from tests.support.servers import PATIENCE
 
 SETTINGS: dict[str, Any] = {
@@ -103,7 +103,7 @@ async def local_plane(
 ) -> AsyncIterator[LocalPlane]:
     """Run a data plane that has loaded an empty state."""
     # This would tune the garbage collector of the test process.
-    monkeypatch.setattr("smartgw.memory.keep_for_traffic", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         plane = LocalDataPlane(
             Settings.model_validate(SETTINGS | settings),

@@ -10,7 +10,7 @@ from typing import Any
 
 import hiredis
 
-from smartgw.admission.budgets import (
+from smartgw.proxy.limits.budgets import (
     Budget,
     Charged,
     MemoryBudgets,
@@ -18,10 +18,10 @@ from smartgw.admission.budgets import (
     Unavailable,
     outcome,
 )
-from smartgw.admission.shared_counters import SCRIPT, Check, words
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.store_connection import pack
-from smartgw.admission.table import Table
+from smartgw.proxy.limits.redis_connection import pack
+from smartgw.proxy.limits.shared_counters import SCRIPT, Check, words
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table
 from tests.support.servers import Valkey
 
 CLOCK = "local clock = redis.call('TIME')\nlocal now = clock[1] * 1000000 + clock[2]"

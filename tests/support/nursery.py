@@ -154,23 +154,23 @@ def _save_coverage_on_signal() -> None:
 
 def main() -> None:
     """Answer questions: start a program, or say how one ended."""
-    from smartgw import native
+    from smartgw.base.build import native
 
     native.install()
     import uvloop
 
     import smartgw.app
-    import smartgw.cli.demo
-    import smartgw.cli.serve
-    import smartgw.demo.app
+    import smartgw.commands.demo.app
+    import smartgw.commands.demo.main
+    import smartgw.commands.serve
     import tests.support.gateway
-    from smartgw.demo import forks
+    from smartgw.commands.demo import forks
 
     assert uvloop
     assert smartgw.app
-    assert smartgw.demo.app
-    assert smartgw.cli.demo
-    assert smartgw.cli.serve
+    assert smartgw.commands.demo.app
+    assert smartgw.commands.demo.main
+    assert smartgw.commands.serve
     assert tests.support.gateway
     if measuring_coverage():
         import coverage

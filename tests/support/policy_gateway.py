@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw import native
+from smartgw.base.build import native
 
 if __name__ == "__main__":
     native.install()  # as `smartgw` does, before anything that may be compiled is imported
 
-from smartgw import cli
+from smartgw.base.hostnames import canonical_origin
+from smartgw.commands import main as cli
 from smartgw.routing import table
-from smartgw.routing.names import canonical_origin
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState, read_sticky
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from tests.support.gateway import Cluster, Config, Gateway

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from smartgw.routing.forward_tokens import (
+from smartgw.routing.clusters.forward_tokens import (
     ForwardToken,
     Keyring,
     PairKey,
@@ -22,7 +22,7 @@ from smartgw.routing.forward_tokens import (
     TokenKind,
     TokenSigner,
 )
-from smartgw.routing.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.identity import Identity

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from smartgw.problems.catalogue import described
-from smartgw.problems.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.control.health.texts import described
 
 GATEWAY = Subject(SubjectKind.GATEWAY, "east/gw-1")
 

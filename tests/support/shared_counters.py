@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from smartgw.admission.shared_counters import Check, SharedCounters
-from smartgw.admission.store_places import Places, StoreAddress
-from smartgw.telemetry.counters import Counters
+from smartgw.base.telemetry.counters import Counters
+from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
+from smartgw.proxy.limits.shared_counters import Check, SharedCounters
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, Valkey
 from tests.support.state_stores import until

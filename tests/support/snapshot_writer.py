@@ -8,8 +8,8 @@ written, and tests kill processes.
 import os
 import sys
 
-from smartgw import cli
-from smartgw.state import last_good
+from smartgw.commands import main as cli
+from smartgw.features.hosts import cache_file as last_good
 
 if __name__ == "__main__":
     defaults = last_good.LastGood.__init__.__kwdefaults__

@@ -13,10 +13,10 @@ import nats
 import nats.errors
 from nats.aio.client import Client
 
-from smartgw.routing.reserved import Reserved
+from smartgw.base.reserved_names import Reserved
 from smartgw.state import jetstream
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.records import App, Record, encode, key_of, register
+from smartgw.state.kinds import App, Record, encode, key_of, register
 from smartgw.state.store import Store
 from smartgw_hosts.bus.client import Bus
 from tests.support.gateway import Cluster

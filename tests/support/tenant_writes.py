@@ -10,37 +10,43 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
-from smartgw.api.answers import REQUEST_ID, ApiError
-from smartgw.api.audit import Audit
-from smartgw.api.changes.apply import ApplyApi
-from smartgw.api.changes.deletions import Deletions
-from smartgw.api.changes.document import read_document
-from smartgw.api.forms.changes import ChangeWrite, RollbackWrite
-from smartgw.api.operations import Call
-from smartgw.api.tenants.checks import tenant_checks
-from smartgw.callers.rights import UNBOUNDED, Right, ServiceRights
-from smartgw.callers.tokens import Caller, Role
-from smartgw.domain_checks.prober import Seen
-from smartgw.domain_checks.watcher import DomainWatcher
-from smartgw.domains.life import ClaimState
-from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.processes.sides import SideChooser, TrialTable
-from smartgw.rollouts.core.machine import ActRefused, RolloutMachine
-from smartgw.rollouts.core.progress import WaveAnswer
-from smartgw.rollouts.hearing import Hearing
-from smartgw.rollouts.leader import advance, finish, reauthorize
-from smartgw.rollouts.participant import trial_of
-from smartgw.rollouts.rollout import Rollout, under_way
-from smartgw.rollouts.writes import check_pins
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import Call
+from smartgw.control.api.responses import REQUEST_ID, ApiError
+from smartgw.control.sync.models import ChangeWrite, RollbackWrite
+from smartgw.features.changes.api.apply import ApplyApi
+from smartgw.features.changes.api.deletions import Deletions
+from smartgw.features.changes.api.document import read_document
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.prober import Seen
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFault,
+    ProofFinding,
+    ProofVerdict,
+)
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.domains.service import DomainWatcher
+from smartgw.features.hosts.trust import Trust
+from smartgw.features.rollouts.data.split import SideChooser, TrialTable
+from smartgw.features.rollouts.leader import advance, finish, reauthorize
+from smartgw.features.rollouts.machine import ActRefused, RolloutMachine
+from smartgw.features.rollouts.participant import trial_of
+from smartgw.features.rollouts.progress import WaveAnswer
+from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.rollout import Rollout, under_way
+from smartgw.features.rollouts.writes import check_pins
+from smartgw.features.tenants.checks import tenant_checks
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.policy import AppState
-from smartgw.routing.reserved import Reserved
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.domain_records import DomainClaim
-from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
-from smartgw.state.records import Record
-from smartgw.trust import Trust
+from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.in_process_proxy import InProcessProxy
 from tests.support.state_stores import OneGateway

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import aiohttp
 
-from smartgw.admission.sharing import FairShare
-from smartgw.http_client import GivenAddresses
-from smartgw.plugins.forward_auth import AskService, ServiceFailure
-from smartgw.rules.routed import PluginAnswer
-from smartgw.tenants.egress import Networks
+from smartgw.base.fair_share import FairShare
+from smartgw.base.http_client import GivenAddresses
+from smartgw.proxy.plugins.forward_auth import AskService, ServiceFailure
+from smartgw.routing.rules.egress import Networks
+from smartgw.routing.rules.routed import PluginAnswer
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialler import Dialler, url_owner
 from smartgw_hosts.http.connection_auth import authenticates_connection

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from smartgw.plugins.basic_auth import BUSY, CheckPassword
-from smartgw.plugins.passwords import matches
-from smartgw.table_quota import TableQuota
+from smartgw.base.table_quota import TableQuota
+from smartgw.proxy.plugins.basic_auth import BUSY, CheckPassword
+from smartgw.proxy.plugins.scrypt import matches
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
 

@@ -5,17 +5,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from smartgw.errors import Reason
-from smartgw.plugins.basic_auth import CheckPassword
-from smartgw.plugins.caching import keep_uncacheable
-from smartgw.plugins.forward_auth import AskService
-from smartgw.plugins.limit import Charge
-from smartgw.plugins.plugin import Ask, Plugin, PluginRefusal
-from smartgw.plugins.python import CallPython
-from smartgw.proxy.plugins.limits import PluginLimits
+from smartgw.base.errors import Reason
+from smartgw.proxy.plugins.basic_auth import CheckPassword
+from smartgw.proxy.plugins.caching import keep_uncacheable
+from smartgw.proxy.plugins.forward_auth import AskService
+from smartgw.proxy.plugins.limit import Charge
+from smartgw.proxy.plugins.limit_counters import PluginLimits
 from smartgw.proxy.plugins.passwords import PasswordChecks
+from smartgw.proxy.plugins.plugin import Ask, Plugin, PluginRefusal
+from smartgw.proxy.plugins.python.plugin import CallPython
 from smartgw.routing import cors
-from smartgw.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
@@ -23,10 +23,10 @@ from smartgw_hosts.http.syntax import Bounds
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
-    from smartgw.admission.shared_counters import SharedCounters
-    from smartgw.config.plugins import PluginsConfig
+    from smartgw.base.settings.plugins import PluginsConfig
+    from smartgw.proxy.limits.shared_counters import SharedCounters
     from smartgw.proxy.plugins.login_services import LoginServices
-    from smartgw.proxy.plugins.python_files import PythonFiles
+    from smartgw.proxy.plugins.python.files import PythonFiles
     from smartgw.transport.upstream.dialler import Dialler
 
 Then = Callable[[Exchange, object], None]
@@ -135,7 +135,7 @@ class PluginRunner:
             return self._passwords.check(exchange, ask, then)
         if isinstance(ask, CallPython):
             if self._files is None:
-                from smartgw.proxy.plugins.python_files import PythonFiles
+                from smartgw.proxy.plugins.python.files import PythonFiles
 
                 assert self._settings is not None
                 self._files = PythonFiles(self._settings)

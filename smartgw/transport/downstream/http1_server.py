@@ -8,7 +8,7 @@ import asyncio
 from http import HTTPStatus
 from typing import Final, cast
 
-from smartgw.errors import ANSWERS, REFUSED_MESSAGE, Reason
+from smartgw.base.errors import ANSWERS, REFUSED_MESSAGE, Reason
 from smartgw.transport import turns
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (

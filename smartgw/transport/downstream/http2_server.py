@@ -5,8 +5,8 @@ from typing import Final, cast
 
 import ngh2
 
-from smartgw.admission.sharing import holder_of
-from smartgw.errors import REFUSED_MESSAGE, Reason
+from smartgw.base.errors import REFUSED_MESSAGE, Reason
+from smartgw.base.fair_share import holder_of
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (

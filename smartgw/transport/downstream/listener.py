@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from smartgw import descriptors, memory
-from smartgw.admission.sharing import Pressure, connection_limits, holder_of, may_have_more
-from smartgw.calls.room import BodyRoom
-from smartgw.capacity import CapacityLimit
-from smartgw.problems.counts import add_up
-from smartgw.routing.forward_tokens import Keyring
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.fair_share import Pressure, connection_limits, holder_of, may_have_more
+from smartgw.base.os import descriptors, memory
+from smartgw.base.telemetry.traffic_counts import add_up
+from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.transport.body_memory import BodyRoom
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
@@ -30,7 +30,7 @@ from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
 
 # Hundreds of connections come within such a time, and each may hold a whole head.
 _MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02

@@ -8,9 +8,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw import descriptors
-from smartgw.admission.sharing import holder_of, may_have_more
-from smartgw.telemetry.counters import HandshakeFault
+from smartgw.base.fair_share import holder_of, may_have_more
+from smartgw.base.os import descriptors
+from smartgw.base.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import address_of
 from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.key_exchange import has_hello

@@ -18,11 +18,11 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
-from smartgw import descriptors
-from smartgw.exhaustion import exhausted
+from smartgw.base.os import descriptors
+from smartgw.base.os.exhaustion import exhausted
+from smartgw.routing.rules.document import UpstreamUrl
+from smartgw.routing.rules.egress import Networks, tenant_refusal, tenant_via
 from smartgw.routing.table import HostUpdate
-from smartgw.rules.document import UpstreamUrl
-from smartgw.tenants.egress import Networks, tenant_refusal, tenant_via
 from smartgw.transport.exchange import ExchangeHandler
 from smartgw.transport.headers import (
     api_response_names,
@@ -58,7 +58,7 @@ from smartgw_hosts.registry.clock import IssueClock
 from smartgw_hosts.resolver import THREADS, CachingResolver
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
 
 _RECOVERY_SECONDS = 10.0
 _ADDRESSES = 4

@@ -6,7 +6,7 @@ A slow app or tenant cannot hold all connections of a host or gateway.
 from collections.abc import Iterator
 from typing import Generic, Protocol, TypeVar
 
-from smartgw.admission.sharing import FairShare
+from smartgw.base.fair_share import FairShare
 
 _MOST_OF_FREE = 16
 """An app may hold up to 16 times as many connections as are free (dynamic thresholds, Choudhury and

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, Protocol, cast
 
-from smartgw.errors import Reason
-from smartgw.routing.forward_status import ends_link
+from smartgw.base.errors import Reason
+from smartgw.routing.clusters.forward_status import ends_link
 from smartgw.transport import headers, turns
 from smartgw.transport.exchange import (
     PENDING_LIMIT,

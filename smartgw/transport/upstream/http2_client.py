@@ -6,8 +6,8 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
-from smartgw.errors import Reason
-from smartgw.field_names import without_names
+from smartgw.base.errors import Reason
+from smartgw.base.header_names import without_names
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.grpc_web import GrpcWebCall

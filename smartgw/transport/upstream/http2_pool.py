@@ -5,7 +5,7 @@ A connection opens and is verified over HTTP/1.1, as for any host. Its first req
 
 import logging
 
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.upstream.fair_queue import Shares

@@ -4,10 +4,15 @@ import asyncio
 import os
 import ssl
 
-from smartgw.routing.forward_tokens import MAX_REMAINING_MS, NONCE_BYTES, Keyring, TokenSigner
-from smartgw.routing.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.clusters.forward_tokens import (
+    MAX_REMAINING_MS,
+    NONCE_BYTES,
+    Keyring,
+    TokenSigner,
+)
+from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.rules.document import SomeHosts
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.http1_client import Marking

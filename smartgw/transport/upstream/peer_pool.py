@@ -11,9 +11,9 @@ import time
 from collections.abc import Mapping
 from typing import cast
 
-from smartgw.errors import Reason
-from smartgw.routing.clusters import ClusterView
-from smartgw.routing.forward_tokens import Keyring
+from smartgw.base.errors import Reason
+from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.routing.clusters.view import ClusterView
 from smartgw.transport.exchange import PENDING_LIMIT, Exchange, UpstreamStream
 from smartgw.transport.upstream.dialler import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection

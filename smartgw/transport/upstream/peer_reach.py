@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from smartgw.routing.clusters import ClusterView
+from smartgw.routing.clusters.view import ClusterView
 from smartgw.transport.upstream.peer_pool import PeerLinks
 
 EVERY: Final = 2.0

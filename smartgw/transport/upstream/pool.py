@@ -8,10 +8,10 @@ from abc import abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Protocol
 
-from smartgw import descriptors
-from smartgw.admission.sharing import connection_limits
-from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason
+from smartgw.base.fair_share import connection_limits
+from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.timeouts import NEVER, Deadlines
@@ -31,7 +31,7 @@ from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
-    from smartgw.config.load import Settings
+    from smartgw.base.settings.load import Settings
 
 # How long a verification watches whether the host keeps the connection (contract 2.3).
 _KEEPALIVE_WATCH = 0.05

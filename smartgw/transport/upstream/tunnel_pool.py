@@ -1,7 +1,7 @@
 """The tunnels of one host to this process. Nobody dials: requests wait for the host (13.7)."""
 
-from smartgw.capacity import CapacityLimit
-from smartgw.errors import Reason
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RETURN_SECONDS, TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream

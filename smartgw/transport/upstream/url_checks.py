@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from smartgw.routing.rules.document import OtherUrls
+from smartgw.routing.rules.egress import Networks
 from smartgw.routing.snapshot import entries_of
-from smartgw.rules.document import OtherUrls
-from smartgw.tenants.egress import Networks
 from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.url_pool import UrlPool, UrlPools
 

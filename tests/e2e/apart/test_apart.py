@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.bundles.bundle import BundleScope
-from smartgw.cli import main
-from smartgw.problems.report import GatewayReport
-from smartgw.tenants.certificate_proof import PROOF_FIELD, CertificateProver
-from smartgw.tenants.records import token_digest
+from smartgw.commands.main import main
+from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.features.tenants.records import token_digest
+from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_authority
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason

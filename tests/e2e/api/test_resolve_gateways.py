@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.state.zone_records import ZoneHead
+from smartgw.features.dns.records import ZoneHead
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.api import issuer as issuing
 from tests.support.dns.zones import zone

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.problems.report import GatewayReport, subject_of
+from smartgw.commands.main import main
+from smartgw.control.health.heartbeat import GatewayReport, subject_of
 from tests.support.config_changes import ROLLBACKS, apply, call, reported, said, saying, sharing
 from tests.support.gateway import Gateway, wait_until
 from tests.support.paths import REPO

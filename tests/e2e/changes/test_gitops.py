@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.config_changes import said, saying
 from tests.support.gateway import wait_until

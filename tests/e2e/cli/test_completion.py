@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import completion
+from smartgw.commands import completion
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.servers import PATIENCE, find_binary
 from tests.support.upstreams import serve

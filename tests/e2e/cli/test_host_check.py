@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.protocol import enrolment
 from tests.support.gateway import Cluster, seed_file, wait_until

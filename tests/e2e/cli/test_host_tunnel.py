@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.cli.enrol import is_local_only
-from smartgw.cli.join import label_of
+from smartgw.commands.host.join import label_of
+from smartgw.commands.main import main
+from smartgw.features.hosts.cli.enrol import is_local_only
+from smartgw.features.hosts.tokens import read_join
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
 from smartgw_hosts.tunnel.agent import TunnelAgent
-from smartgw_hosts.tunnel.tokens import read_join
 from tests.support.cli.host import host
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 from tests.support.rules_clusters import TlsServer

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.scratch import ENDPOINT_FILE, folders_in_use
+from smartgw.base.os.scratch import ENDPOINT_FILE, folders_in_use
+from smartgw.commands.main import main
 from tests.support.api import issuer
 from tests.support.federation import Federation
 from tests.support.gateway import Cluster, Gateway, wait_until
@@ -219,8 +219,8 @@ def test_commands_find_the_gateway_of_this_machine(
                 if (folder / ENDPOINT_FILE).read_text().startswith(f"{internal} "):
                     yield folder
 
-    monkeypatch.setattr("smartgw.scratch.folders_in_use", without_other_tests)
-    monkeypatch.setattr("smartgw.cli.endpoint.DEFAULT_ENDPOINT", "127.0.0.1:1")
+    monkeypatch.setattr("smartgw.base.os.scratch.folders_in_use", without_other_tests)
+    monkeypatch.setattr("smartgw.cli.client.DEFAULT_ENDPOINT", "127.0.0.1:1")
     monkeypatch.delenv("SMARTGW_ENDPOINT", raising=False)
     monkeypatch.chdir(tmp_path)
     cluster = Cluster("solo")

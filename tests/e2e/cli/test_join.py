@@ -15,8 +15,11 @@ from typing import Any
 
 import pytest
 
-from smartgw.api.models import AppWrite
-from smartgw.cli import CommandError, apps, join, main
+from smartgw.cli.errors import CommandError
+from smartgw.commands.host import join
+from smartgw.commands.main import main
+from smartgw.control.api.models import AppWrite
+from smartgw.features.apps.cli import apps
 from smartgw_hosts.ownership.formula import owner
 from smartgw_hosts.protocol import enrolment
 from tests.support.demo import Demo

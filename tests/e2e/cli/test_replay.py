@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Cluster, Gateway, Host, wait_until
 

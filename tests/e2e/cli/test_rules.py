@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import Plugged
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from tests.support.demo import Demo, is_open
 from tests.support.gateway import wait_until
 

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 import pytest
 from textual.widgets import Static
 
-from smartgw import cli
-from smartgw.cli.endpoint import ApiEndpoint
-from smartgw.cli.top_screen import Rows, Sheet, Top
-from smartgw.cli.top_views import Lasting, ViewRow, arranged
+from smartgw.cli.client import ApiEndpoint
+from smartgw.commands import main as cli
+from smartgw.features.dashboard.cli.top_screen import Rows, Sheet, Top
+from smartgw.features.dashboard.cli.top_views import Lasting, ViewRow, arranged
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import serve

@@ -22,9 +22,9 @@ from typing import Any, Final
 
 import yaml
 
-from smartgw.config.fields import Settings
-from smartgw.config.load import load
-from smartgw.config.values import split_host_port
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.load import load
+from smartgw.base.settings.values import split_host_port
 from tests.support.gateway import seed_file
 from tests.support.paths import REPO
 from tests.support.tls import write_certificate

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean, median
 
-from smartgw.demo.children import ProcessGuard
+from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import measure
 from tests.bench.cases import CASES, DIRECT
 from tests.bench.ours import smartgw
@@ -30,8 +30,8 @@ from tests.support.paths import REPO
 BEFORE = "9c40375"
 MOST_COST, LEAST_GAIN = 0.25, 0.9
 ROUNDS, SECONDS = 5, 2
-_THEN = "from smartgw.cli.compile import _compile; _compile(work, work / 'out')"
-_NOW = "from smartgw.installation.compiler import build; build(work / 'out')"
+_THEN = "from smartgw.commands.compile import _compile; _compile(work, work / 'out')"
+_NOW = "from smartgw.base.build.compiler import build; build(work / 'out')"
 _OWN_PLACE = """
 import sysconfig
 sysconfig.get_config_vars()["platbase"] = {checkout!r}

@@ -19,10 +19,10 @@ from urllib.parse import urlencode
 
 import yaml
 
-from smartgw.cli.endpoint import ApiEndpoint, done
-from smartgw.cli.endpoint import ask as ask_api
-from smartgw.demo.cluster import CATALOGUE
-from smartgw.demo.model import MODEL
+from smartgw.cli.client import ApiEndpoint, done
+from smartgw.cli.client import ask as ask_api
+from smartgw.commands.demo.cluster import CATALOGUE
+from smartgw.commands.demo.model import MODEL
 from tests.support.budget_gateway import CHAT
 from tests.support.demo import Demo, ask
 from tests.support.gateway import wait_until

@@ -17,12 +17,12 @@ from collections.abc import Sequence
 
 import nats
 
-from smartgw.api.models import AppWrite
-from smartgw.domains.life import ClaimState
-from smartgw.domains.proofs import PROVEN, DomainProof
+from smartgw.control.api.models import AppWrite
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.proofs import PROVEN, DomainProof
+from smartgw.features.domains.records import DomainClaim, Look
 from smartgw.state import jetstream
-from smartgw.state.domain_records import DomainClaim, Look
-from smartgw.state.records import encode, key_of
+from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.domain_lives import GONE, Side, Table
 from tests.e2e.drills.machine import first
 from tests.support.servers import Nats, die_with

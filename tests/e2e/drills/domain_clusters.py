@@ -25,7 +25,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from smartgw.domains.proofs import DomainProof
+from smartgw.features.domains.proofs import DomainProof
 from tests.e2e.drills.customers_dns import CUSTOMERS, ZONE, CustomersDns, RecursiveDns
 from tests.e2e.drills.machine import first
 from tests.e2e.drills.networks import Machine, Network

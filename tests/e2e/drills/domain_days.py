@@ -19,16 +19,22 @@ import dns.rdata
 import dns.rdatatype
 import dns.rrset
 
-from smartgw.domain_checks.prober import Claim, ProofProber, Seen
-from smartgw.domain_checks.watcher import DomainWatcher
-from smartgw.domains import proofs
-from smartgw.domains.life import DAY, ClaimState
-from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.domains.public_suffixes import is_public_suffix
-from smartgw.routing.reserved import Reserved
+from smartgw.base.reserved_names import Reserved
+from smartgw.features.domains import proofs
+from smartgw.features.domains.lifecycle import DAY, ClaimState
+from smartgw.features.domains.prober import Claim, ProofProber, Seen
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFault,
+    ProofFinding,
+    ProofVerdict,
+)
+from smartgw.features.domains.public_suffixes import is_public_suffix
+from smartgw.features.domains.records import DomainClaim, Look
+from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.desired import Draft, KeyValueEntry
-from smartgw.state.domain_records import DomainClaim, Look
-from smartgw.state.records import Record, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of, register
 from smartgw_dns import authority
 from smartgw_dns.zones.catalog import Catalog
 from tests.e2e.drills.fast_clock import FastClock

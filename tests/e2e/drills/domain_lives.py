@@ -16,13 +16,19 @@ from typing import Any, cast
 from aiohttp.test_utils import make_mocked_request
 from pydantic import BaseModel
 
-from smartgw.api.answers import REQUEST_ID, ApiError
-from smartgw.api.models import AppWrite, DomainWrite
-from smartgw.api.operations import Call, Reply
-from smartgw.callers.tokens import Caller, Role
-from smartgw.domain_checks.prober import Claim, ProofProber, Seen
-from smartgw.domain_checks.watcher import DomainWatcher
-from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.control.api.models import AppWrite, DomainWrite
+from smartgw.control.api.operations import Call, Reply
+from smartgw.control.api.responses import REQUEST_ID, ApiError
+from smartgw.features.domains.prober import Claim, ProofProber, Seen
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFault,
+    ProofFinding,
+    ProofVerdict,
+)
+from smartgw.features.domains.service import DomainWatcher
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired, StateDifference
 from tests.support.api.fakes import FakeGateway, api_of
 from tests.support.servers import Nats

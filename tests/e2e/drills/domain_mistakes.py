@@ -11,8 +11,8 @@ import sys
 from collections.abc import Sequence
 from ipaddress import ip_network
 
-from smartgw.domain_checks.prober import Seen
-from smartgw.domains.proofs import PROVEN, ProofFault
+from smartgw.features.domains.prober import Seen
+from smartgw.features.domains.proofs import PROVEN, ProofFault
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_hosts.protocol.addresses import public
 from tests.e2e.drills.customers_dns import CUSTOMERS, OTHER_ZONE, ZONE, CustomersDns, RecursiveDns

@@ -35,7 +35,7 @@ def main() -> int:
         with (clone / "tests/unit/cli/test_keygen.py").open("a") as tests:
             tests.write(f"\n\n{test}")
         codes.append(typed(fail))
-        source = clone / "smartgw/cli/keygen.py"
+        source = clone / "smartgw/commands/keygen.py"
         source.write_text(source.read_text().replace('print(f"file', f'{line}    print(f"file'))
         codes.append(typed(finish))
         compiled = any(clone.rglob("smartgw_native"))

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from infra.release import artefacts
-from smartgw.installation import record
+from smartgw.base.build import record
 from tests.support.gateway import Cluster, Gateway
 from tests.support.generations import QUICK, end, restore
 from tests.support.paths import REPO

@@ -18,8 +18,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from statistics import median
 
-from smartgw.config.fields import LimitsConfig
-from smartgw.demo.children import ProcessGuard
+from smartgw.base.settings.core import LimitsConfig
+from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import callers, load
 from tests.bench.proxies import PLUGGED
 from tests.bench.rig import Cores, Rig, on_core

@@ -13,9 +13,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from smartgw.admission.callers import caller_of
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import SHARED, Table
+from smartgw.base.client_key import caller_of
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import SHARED, Table
 from tests.support.concurrent_requests import at_once
 from tests.support.gateway import Cluster
 from tests.support.lua_limiter import Script, compare

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from smartgw.state import jetstream
-from smartgw.state.records import App, encode, key_of, register
+from smartgw.state.kinds import App, encode, key_of, register
 from tests.e2e.drills.machine import MIB, alone, change, cpu, many_files, metrics, unharmed
 from tests.e2e.drills.paced import Paced, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from smartgw.demo.cluster import BASE_DOMAIN
+from smartgw.commands.demo.cluster import BASE_DOMAIN
 from tests.e2e.drills.beside import Beside, Program
 from tests.e2e.drills.model_clients import install
 from tests.e2e.drills.models import register

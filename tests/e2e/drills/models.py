@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.endpoint import ApiEndpoint, ask
-from smartgw.demo.cluster import BASE_DOMAIN, CHAT
+from smartgw.cli.client import ApiEndpoint, ask
+from smartgw.commands.demo.cluster import BASE_DOMAIN, CHAT
 from tests.e2e.drills.beside import Beside
 from tests.e2e.drills.model_clients import install
 from tests.support.gateway import wait_until

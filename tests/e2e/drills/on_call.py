@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.cli import CommandError
-from smartgw.cli.demo_domain import DOMAIN
-from smartgw.cli.demo_faults import FAULTS, BrokenDemo
-from smartgw.cli.endpoint import ApiEndpoint, ask, done
+from smartgw.cli.client import ApiEndpoint, ask, done
+from smartgw.cli.errors import CommandError
+from smartgw.commands.demo.domain import DOMAIN
+from smartgw.commands.demo.faults import FAULTS, BrokenDemo
 from tests.e2e.drills.other_faults import OTHERS, OTHERS_KNOWN_AFTER
 from tests.support.demo import Demo
 from tests.support.programs import SMARTGW, Program

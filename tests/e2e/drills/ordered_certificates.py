@@ -20,9 +20,9 @@ import dns.query
 import nats
 import pytest
 
-from smartgw import cli
-from smartgw.certificates.records import CertificateRecord, certificate_key
-from smartgw.state.vault import Vault
+from smartgw.base.vault import Vault
+from smartgw.commands import main as cli
+from smartgw.features.certificates.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
 from tests.support.certs.acme2certifier import SIGNS_AS, Acme2Certifier

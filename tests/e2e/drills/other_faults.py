@@ -14,9 +14,9 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-from smartgw.cli.demo_faults import BrokenDemo, _changed, _meanwhile
+from smartgw.commands.demo.faults import BrokenDemo, _changed, _meanwhile
 from smartgw.state import jetstream
-from smartgw.state.records import app_key
+from smartgw.state.kinds import app_key
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Message, MessageKind, encode
 from tests.support.gateway import Publisher, seed_file

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.exhaustion import exhausted
+from smartgw.base.os.exhaustion import exhausted
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import Answer, Downstream

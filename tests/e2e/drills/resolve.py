@@ -16,7 +16,7 @@ from pathlib import Path
 
 import dns.message
 
-from smartgw.state.zone_records import ZoneHead
+from smartgw.features.dns.records import ZoneHead
 from smartgw_dns.zones.zone_storage import pack
 from tests.e2e.drills.machine import cpu
 from tests.support.api import issuer as issuing

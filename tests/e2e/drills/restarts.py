@@ -19,8 +19,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from smartgw.state import jetstream
-from smartgw.state.durable import StateUnavailable
-from smartgw.state.records import encode, key_of, register
+from smartgw.state.interface import StateUnavailable
+from smartgw.state.kinds import encode, key_of, register
 from tests.e2e.drills.handover import start_load
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.generations import Successor, clean, exit_code, handing_over

@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import nats
 
-from smartgw.rollouts.core.pieces import HEAD, piece_key
-from smartgw.rollouts.rollout import rollout_in
+from smartgw.features.rollouts.records import HEAD, piece_key
+from smartgw.features.rollouts.rollout import rollout_in
 from smartgw.state.desired import Desired
-from smartgw.state.records import decode
+from smartgw.state.kinds import decode
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (
     Rolling,

@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from smartgw.admission.sharing import connection_limits
+from smartgw.base.fair_share import connection_limits
 from tests.e2e.drills.clients import Many, addresses
 from tests.e2e.drills.machine import Peak, alone, change, many_files, spread, unharmed
 from tests.e2e.drills.paced import Paced, Phase

@@ -94,7 +94,7 @@ class DemoApp(Server):
         self.app, host_id = app, cluster.new_host_id()
         key = seed_file(self.folder / "host.seed", host_id)
         self._command = [
-            *(*before, sys.executable, "-m", "smartgw.demo.app", "--app", app),
+            *(*before, sys.executable, "-m", "smartgw.commands.demo.app", "--app", app),
             *("--cluster", cluster.cluster_id, "--host-id", host_id, "--key", str(key)),
             *("--bus", cluster.nats.url, "--state", str(self.folder), "--port", str(self.port)),
         ]

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from smartgw_hosts.tunnel.tokens import SECRET_BYTES, digest_of, token_text
+from smartgw.features.hosts.tokens import SECRET_BYTES, digest_of, token_text
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.generations import metric
 from tests.support.raw_http import BadAnswer

@@ -22,9 +22,9 @@ from typing import Any
 import aiohttp
 
 from infra.release.artefacts import call, environment
-from smartgw.callers.tokens import AUDIENCE, ISSUER
-from smartgw.demo.cluster import issuer_keys
-from smartgw.demo.issuer import write_issuer
+from smartgw.commands.demo.cluster import issuer_keys
+from smartgw.commands.demo.issuer import write_issuer
+from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER
 from smartgw_hosts.ownership.formula import owner
 from tests.support.gateway import (
     BASE_DOMAIN,
@@ -70,7 +70,7 @@ class DemoHost(Server):
         super().__init__()
         self._cluster, self._id = cluster, cluster.new_host_id()
         self._command = [
-            *(python, "-Pm", "smartgw.demo.app", f"--cluster={cluster.cluster_id}"),
+            *(python, "-Pm", "smartgw.commands.demo.app", f"--cluster={cluster.cluster_id}"),
             *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
             *(f"--bus={cluster.nats.url}", f"--state={counters}", "--heartbeat=1"),
             *(f"--app={app}" for app in APPS),

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from infra.release.__main__ import REPORT, build
 from infra.release.artefacts import call, environment
-from smartgw.installation.record import hash_files
+from smartgw.base.build.record import hash_files
 from tests.support import walkthroughs
 from tests.support.servers import free_port
 

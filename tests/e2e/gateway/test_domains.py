@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
+from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.tunnel.tokens import read_join
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
 from tests.support.generations import Successor, end, exit_code, handing_over
 from tests.support.raw_peer import entry, write_list

@@ -1,4 +1,4 @@
-"""Zones of the shared state on the wire, by real gateways (smartgw/nameserver.py)."""
+"""Zones of the shared state on the wire, by real gateways (smartgw/features/dns/service.py)."""
 
 import subprocess
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ import dns.query
 import dns.rcode
 import pytest
 
-from smartgw.state.zone_records import ZoneHead, head_key
+from smartgw.features.dns.records import ZoneHead, head_key
 from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zones import wire, zone

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import native
-from smartgw.installation import compiler
+from smartgw.base.build import compiler, native
 from tests.support.gateway import Cluster
 
 needs_compiler = pytest.mark.needs("cc")
@@ -76,9 +75,9 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
 
 _TO_A_WORKER = """
 from smartgw import native; assert native.install()
-from smartgw.callers.keys import ApiKey
-from smartgw.callers.terms import read_budget, read_terms
-from smartgw.processes.messages import Frames, encode
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.routing.access_policy import read_budget, read_terms
+from smartgw.proxy.worker.messages import Frames, encode
 from smartgw.routing.policy import AppPolicy
 
 callers = [{"issuer": "staff", "role": "reader"}]

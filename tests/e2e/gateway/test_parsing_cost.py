@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.callers.key_set import parse_keys
-from smartgw.callers.tokens import key_set
+from smartgw.proxy.auth.jwks import parse_keys
+from smartgw.proxy.auth.jwt import key_set
 from smartgw.proxy.log_line import Formatter
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import Bounds

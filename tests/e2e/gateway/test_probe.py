@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.probes.core.nonce import PATH, make_nonce
+from smartgw.features.probes.data.nonce import PATH, make_nonce
 from tests.support.gateway import (
     BROWSER_DOMAIN,
     Cluster,

@@ -16,7 +16,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.cli.proxy_files import plan_site
+from smartgw.commands.proxy_files import plan_site
 from tests.support.certs.pebble import Pebble
 from tests.support.demo import is_open
 from tests.support.dns.resolvers import Resolver

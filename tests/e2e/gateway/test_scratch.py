@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.scratch import PREFIX, ScratchFolder
+from smartgw.base.os.scratch import PREFIX, ScratchFolder
 from tests.support.gateway import Cluster, Gateway
 
 _MAKE = """
 import sys
 from pathlib import Path
-from smartgw.scratch import ScratchFolder
+from smartgw.base.os.scratch import ScratchFolder
 folder = ScratchFolder(Path(sys.argv[1]))
 (folder.path / "api.sock").touch()
 print(folder.path, flush=True)

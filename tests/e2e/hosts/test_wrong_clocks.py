@@ -65,7 +65,7 @@ class Wrong(Sidecar):
     def command(self) -> list[str]:
         _, _, _, *rest = super().command()
         ahead = "import time; right = time.time_ns; time.time_ns = lambda: right() + 90 * 10**9"
-        run = "import sys; from smartgw.cli import main; sys.exit(main(sys.argv[1:]))"
+        run = "import sys; from smartgw.commands.main import main; sys.exit(main(sys.argv[1:]))"
         return [sys.executable, "-c", f"{ahead}\n{run}", *rest]
 
 

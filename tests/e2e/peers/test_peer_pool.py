@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.peers import certificate
+from smartgw.transport import peer_tls as certificate
 from smartgw.transport.upstream.peer_pool import FIRST_DIALS
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.plugins.passwords import hash_password
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import Plugged
 from tests.support.raw_http import Answer

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.proxy.plugins.circuit import FAILURES, SECONDS, Circuit
+from smartgw.proxy.plugins.python.circuit import FAILURES, SECONDS, Circuit
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.plugin_gateway import BAD, Plugged

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.processes.own_store import CounterStore
-from smartgw.telemetry.counters import Counters
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.counters import Counters
+from smartgw.control.workers.embedded_valkey import CounterStore
 from tests.support.concurrent_requests import at_once
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import children, metric, status

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from smartgw.cli.endpoint import ApiEndpoint
-from smartgw.cli.status import apps_table, ask, head, hosts_table
-from smartgw.processes.drain import DrainStep
+from smartgw.cli.client import ApiEndpoint
+from smartgw.commands.status import apps_table, ask, head, hosts_table
+from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.generations import QUICK, clean, drain, end, exit_code, status

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.problems.report import GatewayReport, decode, subject_of
+from smartgw.control.health.heartbeat import GatewayReport, decode, subject_of
 from smartgw.routing.tunnels import RETURN_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialler
 from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS

@@ -21,23 +21,26 @@ from pathlib import Path
 import pytest
 
 from infra.release import __main__ as release
-from smartgw import readiness
-from smartgw.api.changes.document import read_document
-from smartgw.api.forms.changes import ChangeWrite
-from smartgw.bundles.signed import FileFault
-from smartgw.cli import COMMANDS, _parser, main
-from smartgw.config.fields import Settings
-from smartgw.errors import ANSWERS, Reason
-from smartgw.problems.problem import ProblemId
-from smartgw.processes.reload import FIXED
+from smartgw.base import readiness
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.readiness import Phase
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.settings.core import Settings
+from smartgw.base.telemetry.problem import ProblemId
+from smartgw.commands.main import COMMANDS, _parser, main
+from smartgw.control.sync.models import ChangeWrite
+from smartgw.control.workers.reload import FIXED
+from smartgw.features.changes.api.document import read_document
+from smartgw.features.hosts import cache_file as last_good
+from smartgw.features.tunnels import dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
-from smartgw.readiness import Phase
-from smartgw.routing import clusters
-from smartgw.routing.forward_tokens import TokenFault
+from smartgw.routing.clusters import view as clusters
+from smartgw.routing.clusters.forward_tokens import TokenFault
 from smartgw.routing.policy import STICKY_COOKIE
-from smartgw.routing.reserved import Reserved
-from smartgw.state import last_desired, last_good, shared
+from smartgw.state import service as shared
+from smartgw.state.disk import cache as last_desired
+from smartgw.state.disk.signed import FileFault
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
@@ -45,7 +48,6 @@ from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.enrolment import parse as parse_enrolments
 from smartgw_hosts.registry import pool
 from smartgw_hosts.registry.records import HostState
-from smartgw_hosts.tunnel import dialled
 from tests.support.gateway import wait_until
 from tests.support.generate_docs import PARTS, exposition, renewed, tracked
 from tests.support.markdown import blocks

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from tests.support.gateway import Cluster, Host
 from tests.support.paths import REPO
 from tests.support.raw_http import Answer

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import _parser
-from smartgw.config.fields import Settings
-from smartgw.config.load import load
-from smartgw.problems.problem import Severity
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.load import load
+from smartgw.base.telemetry.problem import Severity
+from smartgw.commands.main import _parser
 from tests.e2e.drills import chart
 from tests.support.generate_docs import exposition
 from tests.support.nats_keys import make_key

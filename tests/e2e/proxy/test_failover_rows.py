@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.failover import Failover
+from smartgw.routing.clusters.failover import Failover
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.faulty_networks import DEADLINE, TIMEOUTS, Wired, answering_as, arrived
 from tests.support.gateway import Sidecar, wait_until

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.failover import Failover
+from smartgw.routing.clusters.failover import Failover
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.ownership.formula import epoch
 from tests.support import federation

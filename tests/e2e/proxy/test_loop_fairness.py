@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
 from smartgw.transport import turns
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw_hosts.http.chunked import ChunkedBody

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.calls.model_list import MAX_BYTES
-from smartgw.cli import main
+from smartgw.commands.main import main
+from smartgw.features.metering.data.model_list import MAX_BYTES
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, Metered, stream
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until

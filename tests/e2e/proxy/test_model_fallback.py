@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, left_of
 from tests.support.federation import Federation

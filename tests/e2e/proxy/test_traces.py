@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.telemetry.traces import read_parent
+from smartgw.base.telemetry.traces import read_parent
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.upstreams import Upstream, serve

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.config.proxies import FROM_PROXIES
+from smartgw.base.settings.trusted_headers import FROM_PROXIES
 from tests.support.faulty_networks import Wired
 
 BALANCER, STRANGER = "127.0.0.2", "127.0.0.1"

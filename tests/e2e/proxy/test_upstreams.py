@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from smartgw.rules.weights import upstreams_of
+from smartgw.routing.rules.weights import upstreams_of
 from smartgw_certs.local import new_authority
 from tests.support.faulty_networks import answering_as, arrived
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.cli.endpoint import ApiAnswer, ApiEndpoint, ask
+from smartgw.cli.client import ApiAnswer, ApiEndpoint, ask
+from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, model

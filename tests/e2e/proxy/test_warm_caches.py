@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.plugins.passwords import hash_password
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api_keys import change_key, make_key
 from tests.support.gateway import wait_until
 from tests.support.plugin_gateway import Plugged

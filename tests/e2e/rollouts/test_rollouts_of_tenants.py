@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.probes.core.nonce import PATH
+from smartgw.commands.main import main
+from smartgw.features.probes.data.nonce import PATH
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.rollout_gateways import (

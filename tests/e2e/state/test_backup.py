@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from smartgw.backup.sources import from_gateway
-from smartgw.cli import main
-from smartgw.cli.backup import load_settings
+from smartgw.commands.main import main
+from smartgw.features.backup.cli.backup import load_settings
+from smartgw.features.backup.sources import from_gateway
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.records import app_key
+from smartgw.state.kinds import app_key
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, model
 from tests.support.certs.pebble import Pebble

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from smartgw.state import jetstream
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import ask

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.callers.rights import Right
-from smartgw.cli import main
-from smartgw.plugins.passwords import hash_password
+from smartgw.base.rights import Right
+from smartgw.commands.main import main
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api.issuer import token
 from tests.support.gateway import seed_file, wait_until
 from tests.support.rollout_gateways import marked

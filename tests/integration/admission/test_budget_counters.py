@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from smartgw.admission.budget_counters import BudgetCounters
-from smartgw.admission.budgets import Budget, Charged, ChargeOutcome, Unavailable
-from smartgw.admission.meter import Meter
-from smartgw.admission.span import Span
-from smartgw.admission.table import Table
+from smartgw.proxy.limits.budget_counters import BudgetCounters
+from smartgw.proxy.limits.budgets import Budget, Charged, ChargeOutcome, Unavailable
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.table import Table
 from tests.support.servers import PATIENCE, Valkey
 from tests.support.shared_counters import Asker, asking, at
 from tests.support.state_stores import until

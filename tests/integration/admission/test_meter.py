@@ -9,8 +9,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from smartgw.admission import budgets
-from smartgw.admission.budgets import (
+from smartgw.base.telemetry.counters import Counters
+from smartgw.proxy.limits import budgets
+from smartgw.proxy.limits.budgets import (
     Budget,
     Charged,
     Left,
@@ -19,11 +20,10 @@ from smartgw.admission.budgets import (
     Unavailable,
     identity_key,
 )
-from smartgw.admission.meter import Meter
-from smartgw.admission.span import Span
-from smartgw.admission.table import Table
-from smartgw.admission.window import DAY
-from smartgw.telemetry.counters import Counters
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.window import DAY
 from tests.support.servers import Valkey
 from tests.support.shared_counters import asking, at
 from tests.support.state_stores import until

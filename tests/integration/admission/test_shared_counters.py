@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from smartgw.admission import shared_counters
-from smartgw.admission.breaker import StoreBreaker
-from smartgw.admission.shared_counters import BROKEN
-from smartgw.admission.store_places import Places, StoreAddress
-from smartgw.telemetry.counters import StoreFault
+from smartgw.base.telemetry.counters import StoreFault
+from smartgw.proxy.limits import shared_counters
+from smartgw.proxy.limits.breaker import StoreBreaker
+from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
+from smartgw.proxy.limits.shared_counters import BROKEN
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import MINUTE, asking, at, through

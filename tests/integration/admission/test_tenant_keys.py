@@ -5,11 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from smartgw.admission.budgets import BUCKET_SPAN, DAY_SPAN
-from smartgw.admission.shared_counters import BROKEN, words
-from smartgw.admission.span import SECOND
-from smartgw.admission.store_connection import pack
-from smartgw.admission.window import DAY
+from smartgw.proxy.limits.budgets import BUCKET_SPAN, DAY_SPAN
+from smartgw.proxy.limits.redis_connection import pack
+from smartgw.proxy.limits.shared_counters import BROKEN, words
+from smartgw.proxy.limits.span import SECOND
+from smartgw.proxy.limits.window import DAY
 from tests.support.lua_limiter import START, Script, nobody
 from tests.support.servers import Valkey
 from tests.support.shared_counters import MINUTE, asking, at

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.admission.shared_counters import BROKEN, SCRIPT, Check, words
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.store_connection import pack
-from smartgw.admission.window import Window
+from smartgw.proxy.limits.redis_connection import pack
+from smartgw.proxy.limits.shared_counters import BROKEN, SCRIPT, Check, words
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.window import Window
 from tests.support.gateway import wait_until
 from tests.support.lua_limiter import (
     CLOCK,

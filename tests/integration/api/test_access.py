@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.api.operations import Access, Operation
+from smartgw.control.api.operations import Access, Operation
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, FakeHost, api_of
 from tests.support.api.server import serving

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiohttp import web
 
-from smartgw.api.server import ConnectionTable, serve_on
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.control.api.server import ConnectionTable, serve_on
 from tests.support.api.server import serving
 
 HASTY = DeadlinesConfig(head=1.0, request_body=1.0, keepalive=1.0, response_body=1.0)

@@ -11,14 +11,14 @@ from urllib.parse import quote
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.api.api import Api
-from smartgw.api.audit import Audit
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.gateway import GatewayView
-from smartgw.callers.terms import write_terms
-from smartgw.state.durable import Conflict, StateUnavailable
-from smartgw.state.records import Record
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.feature import GatewayView
+from smartgw.routing.access_policy import write_terms
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.kinds import Record
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway
 from tests.support.api.server import serving

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from smartgw.api.callers.credentials import LEAST_SECONDS, Credentials, IssuerKeys
-from smartgw.api.callers.operator import Operator
-from smartgw.callers.key_set import MAX_JWKS_BYTES
-from smartgw.callers.tokens import Refusal, Role
-from smartgw.config.fields import AuthConfig
+from smartgw.base.settings.core import AuthConfig
+from smartgw.control.api.authentication import LEAST_SECONDS, Credentials, IssuerKeys
+from smartgw.control.api.operator import Operator
+from smartgw.proxy.auth.jwks import MAX_JWKS_BYTES
+from smartgw.proxy.auth.jwt import Refusal, Role
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
 from tests.support.reported_errors import told as faults_told
@@ -76,7 +76,7 @@ async def test_what_is_missing_is_not_malformed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.2: that no credential is shown is counted and told as such, and is no warning."""
-    caplog.set_level(logging.INFO, "smartgw.api.callers.credentials")
+    caplog.set_level(logging.INFO, "smartgw.control.api.authentication")
     async with credentials(issuing.auth(tmp_path)) as made:
         for internal in (True, False):
             assert await made.service([], internal=internal) is None
@@ -148,7 +148,7 @@ async def test_a_changed_file_counts_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.2: keys are rotated without a restart; a bad file leaves the last keys in force."""
-    monkeypatch.setattr("smartgw.api.callers.credentials.FILE_POLL_SECONDS", 0.01)
+    monkeypatch.setattr("smartgw.control.api.authentication.FILE_POLL_SECONDS", 0.01)
     auth = issuing.auth(tmp_path)
     path = auth.issuer[0].jwks_file
     assert path is not None

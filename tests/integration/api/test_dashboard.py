@@ -14,14 +14,14 @@ from urllib.parse import quote
 import pytest
 from aiohttp import ClientResponse, ClientSession, web
 
-from smartgw.api import page
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.callers.page_sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
-from smartgw.api.operations import Call
-from smartgw.callers.tokens import Caller, Role
-from smartgw.problems.counts import TrafficCounts
-from smartgw.problems.events import EventKind
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operations import Call
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.sign_in import CODE_SECONDS, MAX_CODES, TOKEN_SECONDS, PageSignIn
+from smartgw.control.health.events import EventKind
+from smartgw.features.dashboard import api as page
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.registry.records import HostRecord
 from tests.support.api.fakes import FakeGateway, FakeHost, api_of
 from tests.support.api.server import serving

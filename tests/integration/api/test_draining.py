@@ -6,8 +6,8 @@ import socket
 import pytest
 from aiohttp import web
 
-from smartgw.api import server
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.control.api import server
 from tests.support.servers import PATIENCE
 
 REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"

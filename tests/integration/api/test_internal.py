@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.api import observed, operations
-from smartgw.readiness import Phase
+from smartgw.base.readiness import Phase
+from smartgw.control.api import operations
+from smartgw.control.health import api as observed
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, api_of
 from tests.support.api.server import serving
 from tests.support.servers import PATIENCE

@@ -9,16 +9,16 @@ from typing import Any, cast
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.api import observed
-from smartgw.api.api import application
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.gateway import GatewayView
-from smartgw.api.metering import Metering, ServiceRates
-from smartgw.api.observed import DiscoveryApi
-from smartgw.api.operations import AccessGuard
-from smartgw.config.fields import AuthConfig
-from smartgw.config.limits import RatesConfig
+from smartgw.base.settings.core import AuthConfig
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.control.api.application import application
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operations import AccessGuard
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.quotas import Metering, ServiceRates
+from smartgw.control.feature import GatewayView
+from smartgw.control.health import api as observed
+from smartgw.control.health.api import DiscoveryApi
 from tests.support.api.fakes import memory_meter
 from tests.support.api.server import serving
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.api.api import Api
-from smartgw.cli.endpoint import ApiEndpoint, pages
-from smartgw.gateway_queries import GatewayQueries, GatewayQuery
-from smartgw.problems.report import GatewayReport, Presence
+from smartgw.cli.client import ApiEndpoint, pages
+from smartgw.control.api.application import Api
+from smartgw.control.health.heartbeat import GatewayReport, Presence
+from smartgw.control.health.queries import GatewayQueries, GatewayQuery
 from tests.support.api.fakes import FakeGateway, FakeHost, api_of
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of

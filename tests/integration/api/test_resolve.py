@@ -12,9 +12,9 @@ import dns.rcode
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.config.dns import DnsConfig
-from smartgw.config.limits import RatesConfig
-from smartgw.nameserver import Nameserver
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.features.dns.service import Nameserver
+from smartgw.features.dns.settings import DnsConfig
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, api_of

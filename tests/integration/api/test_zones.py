@@ -12,11 +12,11 @@ import pytest
 from aiohttp import ClientSession
 from multidict import CIMultiDict
 
-from smartgw.api import zone_forms
-from smartgw.nameserver import Nameserver
+from smartgw.features.dns.api import models as zone_forms
+from smartgw.features.dns.records import ZoneHead
+from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored
-from smartgw.state.records import Record
-from smartgw.state.zone_records import ZoneHead
+from smartgw.state.kinds import Record
 from smartgw_dns.doh_json import differences_json
 from smartgw_dns.zones.changes import Difference
 from smartgw_dns.zones.zone import RRset
@@ -433,7 +433,7 @@ async def test_what_becomes_of_long_records_is_told_beside_the_loop(
         threads.append(threading.current_thread())
         return differences_json(differences)
 
-    monkeypatch.setattr("smartgw.api.zone_writes.differences_json", counted)
+    monkeypatch.setattr("smartgw.features.dns.api.writes.differences_json", counted)
     record = " ".join(["x" * 255] * 240)
     text = FILE + "".join(f"big{number} TXT {record}\n" for number in range(6))
     await api.done("PUT", f"{ZONES}/example.com/file", text.encode())

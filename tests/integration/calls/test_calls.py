@@ -11,11 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.callers.terms import LlmTerms
-from smartgw.calls.body_reader import FILE_TOKENS, TEMPLATE_TOKENS, BadCall, BodyReader
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.operations import FORMATS
-from smartgw.calls.usage import TokenCounts, UsageReader
+from smartgw.features.metering.data.body_reader import (
+    FILE_TOKENS,
+    TEMPLATE_TOKENS,
+    BadCall,
+    BodyReader,
+)
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.operations import FORMATS
+from smartgw.features.metering.data.usage import TokenCounts, UsageReader
+from smartgw.routing.access_policy import LlmTerms
 from smartgw_hosts.protocol.strict_json import parse_object
 from tests.support.cases import calls as call_cases
 from tests.support.cases.domains import Part

@@ -21,20 +21,22 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.certificates import authorities, orders, renewal_windows, rotation, witnesses
-from smartgw.certificates.held_order import HeldOrder
-from smartgw.certificates.records import CertificateRecord, certificate_key, root_key
-from smartgw.certificates.wiring import OrderedCertificates
-from smartgw.config.load import Settings
-from smartgw.gateway_bus import make_bus
-from smartgw.nameserver import Nameserver
-from smartgw.problems.problem import ProblemId, Severity
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.problem import ProblemId, Severity
+from smartgw.base.vault import Vault, make_vault, sealed_by
+from smartgw.features.certificates import rotation
+from smartgw.features.certificates.acme import authorities, orders, renewal_windows
+from smartgw.features.certificates.acme import propagation as witnesses
+from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.records import CertificateRecord, certificate_key, root_key
+from smartgw.features.certificates.wiring import OrderedCertificates
+from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
+from smartgw.state.bus import make_bus
 from smartgw.state.desired import StateDifference
-from smartgw.state.durable import Conflict
-from smartgw.state.records import register
-from smartgw.state.vault import Vault, make_vault, sealed_by
+from smartgw.state.interface import Conflict
+from smartgw.state.kinds import register
 from smartgw_certs import account, lease, schedule
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
@@ -472,8 +474,8 @@ async def test_certificates_survive_an_emptied_bucket(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
     """11.9: the gateway keeps its certificate and its CA, and writes both back."""
-    monkeypatch.setattr("smartgw.certificates.bucket.TIDY_SECONDS", 0.05)
-    monkeypatch.setattr("smartgw.state.follow.SOON", 0.1)
+    monkeypatch.setattr("smartgw.state.side_bucket.TIDY_SECONDS", 0.05)
+    monkeypatch.setattr("smartgw.state.watcher.SOON", 0.1)
     gateway = await fleet.start(hostnames=[])
     before = await gateway.certificate(BASE_DOMAIN)
     roots = gateway.orders.authorities.roots(None)

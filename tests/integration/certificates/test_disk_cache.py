@@ -11,12 +11,12 @@ from pathlib import Path
 import nats
 import pytest
 
-from smartgw.certificates import bucket as bucket_module
-from smartgw.certificates.bucket import RecordBucket
-from smartgw.certificates.kept import KeptRecords, RecordReader
-from smartgw.certificates.records import CertificateRecord, certificate_key
-from smartgw.state import follow
+from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.state import side_bucket as bucket_module
+from smartgw.state import watcher as follow
 from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.side_bucket import RecordBucket
+from smartgw.state.side_bucket_file import KeptRecords, RecordReader
 from smartgw_hosts.bus.client import Bus
 from tests.support.jetstream_api import back_up, put_back
 from tests.support.servers import Nats
@@ -26,7 +26,7 @@ BUCKET = "records"
 WRITER = """
 import itertools, sys
 from pathlib import Path
-from smartgw.certificates.kept import KeptRecords
+from smartgw.state.side_bucket_file import KeptRecords
 from smartgw.state.desired import KeyValueEntry
 records = KeptRecords(Path(sys.argv[1]))
 for number in itertools.count(1):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from smartgw_hosts import keyfile
 from tests.support.directory_server import entry, list_text
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from tests.support.paths import REPO
 from tests.support.servers import PATIENCE
 
@@ -65,7 +65,7 @@ def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> Non
     done = smartgw("--help", without=bare)
     lacking = re.findall(r"(\w+)\s+needs the extra", done.stdout)
     assert "demo" in lacking
-    assert [name for name in lacking if not cli.COMMANDS[name]] == []
+    assert [name for name in lacking if not cli.COMMANDS[name][1]] == []
     assert smartgw("keygen", str(tmp_path / "a.seed"), without=bare).returncode == 0
 
 

@@ -10,17 +10,17 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.api.api import Api
-from smartgw.api.audit import Audit
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.forms.terms import LlmForm
-from smartgw.api.gateway import GatewayView
-from smartgw.cli import main
-from smartgw.config.fields import AuthConfig
-from smartgw.problems.counts import TrafficCounts
-from smartgw.problems.judge import judge
-from smartgw.problems.requests import WrongRequest
+from smartgw.base.settings.core import AuthConfig
+from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.commands.main import main
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.root_cause import judge
+from smartgw.features.apps.terms import LlmForm
 from smartgw.proxy.explain import Question
 from tests.support.api.fakes import REFUSED, FakeGateway, FakeHost
 from tests.support.api.server import serving
@@ -119,7 +119,9 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
 
     defaults = await settings_after()
     settings = LlmForm.model_fields.keys()
-    assert LLM_OPTIONS.keys() == settings, "add the setting to smartgw/cli/llm_options.py"
+    assert LLM_OPTIONS.keys() == settings, (
+        "add the setting to smartgw/features/apps/cli/llm_options.py"
+    )
     expected = dict(defaults)
     resets: list[str] = []
     for name, (values, stored) in LLM_OPTIONS.items():

@@ -13,12 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.api.callers.operator_proof import proof
-from smartgw.api.server import serve_on
-from smartgw.cli import CommandError, main
+from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.cli.client import ApiEndpoint, Unreachable, ask, done
 from smartgw.cli.credentials import Reached, is_readable, of_operator
-from smartgw.cli.endpoint import ApiEndpoint, Unreachable, ask, done
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.cli.errors import CommandError
+from smartgw.cli.operator_proof import proof
+from smartgw.commands.main import main
+from smartgw.control.api.server import serve_on
 from tests.support.api.fakes import FakeGateway, api_of
 from tests.support.gateway import operator_token
 
@@ -244,7 +245,7 @@ def test_the_demo_of_another_user(
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
     monkeypatch.delenv("SUDO_UID", raising=False)
     # Nothing may be sent to a gateway that runs at the default address.
-    monkeypatch.setattr("smartgw.cli.endpoint.DEFAULT_ENDPOINT", "127.0.0.1:1")
+    monkeypatch.setattr("smartgw.cli.client.DEFAULT_ENDPOINT", "127.0.0.1:1")
     main(["status"])
     assert not stranger.heard
     main(["status", "--dir", ".demo"])

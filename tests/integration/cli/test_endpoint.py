@@ -7,9 +7,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from smartgw import cli
-from smartgw.cli import CommandError
-from smartgw.cli.endpoint import (
+from smartgw.cli.client import (
     ApiEndpoint,
     Unreachable,
     ask,
@@ -18,6 +16,8 @@ from smartgw.cli.endpoint import (
     endpoints,
     name_silent,
 )
+from smartgw.cli.errors import CommandError
+from smartgw.commands import main as cli
 from tests.support.api.server import serving
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from smartgw_hosts import keyfile
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol import challenge

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.cli.layout import WIDTH, beside, clean, duration, folded, packed, redraw, show, table
+from smartgw.cli.output import WIDTH, beside, clean, duration, folded, packed, redraw, show, table
 from tests.support.nursery import Forked, nursery
 from tests.support.programs import SMARTGW
 from tests.support.servers import PATIENCE

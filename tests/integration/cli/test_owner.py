@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
+from smartgw.commands.main import main
 from tests.support.paths import DATA_DIR
 
 CASES: dict[str, Any] = json.loads((DATA_DIR / "owner.json").read_text())

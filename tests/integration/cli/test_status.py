@@ -11,15 +11,16 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw import cli
-from smartgw.api.api import Api
-from smartgw.api.audit import Audit
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.gateway import GatewayView
-from smartgw.cli import installation, status
-from smartgw.config.fields import AuthConfig
-from smartgw.problems.judge import judge
+from smartgw.base.settings.core import AuthConfig
+from smartgw.cli import installation
+from smartgw.commands import main as cli
+from smartgw.commands import status
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.root_cause import judge
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeWatch
 from tests.support.api.server import serving
 from tests.support.problems.samples import BUS, STATE

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.demo.children import Child, Died, ProcessGuard, end, tail, wait_for
+from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, tail, wait_for
 from tests.support.gateway import wait_until
 from tests.support.servers import PATIENCE, alive
 
@@ -26,7 +26,7 @@ time.sleep(600)
 PARENT = f"""
 import os, sys, time
 from pathlib import Path
-from smartgw.demo.children import Child, ProcessGuard
+from smartgw.commands.demo.children import Child, ProcessGuard
 log = Path(sys.argv[1])
 guard = ProcessGuard()
 child = Child("c", [sys.executable, "-c", {STUBBORN!r}], log, guard, os.environ)

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.config.load import load
-from smartgw.demo.app import Counter
-from smartgw.demo.authority import write_certificates
-from smartgw.demo.cluster import APPS, CHAT, Ports, plan
-from smartgw.demo.issuer import write_issuer
-from smartgw.routing.reserved import Reserved
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.settings.load import load
+from smartgw.commands.demo.app import Counter
+from smartgw.commands.demo.authority import write_certificates
+from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan
+from smartgw.commands.demo.issuer import write_issuer
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol import enrolment
 

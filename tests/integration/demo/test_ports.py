@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from smartgw.demo.cluster import plan
+from smartgw.commands.demo.cluster import plan
 
 
 def test_the_https_port_moves_with_the_http_port(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.domain_checks import prober
-from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofVerdict
+from smartgw.features.domains import prober
+from smartgw.features.domains.proofs import PROVEN, DomainProof, ProofFault, ProofVerdict
 from smartgw_dns.authority import Authority
 from smartgw_dns.dns_answer import DnsAnswer
 from tests.support.dns.resolvers import Resolver, missing

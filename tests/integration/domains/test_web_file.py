@@ -1,4 +1,4 @@
-"""The file that proves a domain, fetched from real sockets (smartgw/domain_checks/web_file.py)."""
+"""The file that proves a domain, fetched from real sockets (smartgw/features/domains/web_file.py)."""
 
 import gzip
 from collections.abc import AsyncIterator, Callable
@@ -8,8 +8,8 @@ from ipaddress import ip_network
 import pytest
 from aiohttp import web
 
-from smartgw.domain_checks import web_file
-from smartgw.domains.proofs import (
+from smartgw.features.domains import web_file
+from smartgw.features.domains.proofs import (
     FILE_FOLDER,
     PROVEN,
     ProofFault,

@@ -8,9 +8,9 @@ import pytest
 from aiohttp import web
 from dns.rdatatype import SOA
 
-from smartgw.api.callers import credentials
-from smartgw.api.callers.credentials import IssuerKeys
-from smartgw.zones import upkeep
+from smartgw.control.api import authentication as credentials
+from smartgw.control.api.authentication import IssuerKeys
+from smartgw.features.dns import upkeep
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signing import WEEK
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT

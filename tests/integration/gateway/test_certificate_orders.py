@@ -12,13 +12,13 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw.certificates import dns_proofs
-from smartgw.certificates.dns_proofs import DnsProofs
-from smartgw.certificates.held_order import NotOrdered
-from smartgw.certificates.own_look import OwnLook
-from smartgw.certificates.records import CertificateRecord, certificate_key
-from smartgw.certificates.usage import RecentOrders
-from smartgw.nameserver import Nameserver
+from smartgw.features.certificates.acme import dns_challenge as dns_proofs
+from smartgw.features.certificates.acme.ca_limits import RecentOrders
+from smartgw.features.certificates.acme.dns_challenge import DnsProofs
+from smartgw.features.certificates.acme.order_lease import NotOrdered
+from smartgw.features.certificates.acme.preflight import OwnLook
+from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.dns.service import Nameserver
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
 from smartgw_certs.caa import CaaQuestion, CaaVerdict
 from smartgw_certs.refusals import Consequence, Then
@@ -258,6 +258,6 @@ def test_who_orders_nothing_does_not_pay_for_it() -> None:
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (
         ("smartgw.app", {"acme", "josepy"}),
-        ("smartgw.processes.worker", {"acme", "josepy", "cryptography.x509"}),
+        ("smartgw.proxy.worker.main", {"acme", "josepy", "cryptography.x509"}),
     ):
         subprocess.run([sys.executable, "-c", code.format(module, heavy)], check=True)

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from smartgw.exhaustion import exhausted, faults
-from smartgw.telemetry.counters import Counters
+from smartgw.base.os.exhaustion import exhausted, faults
+from smartgw.base.telemetry.counters import Counters
 from tests.e2e.drills import ports
 from tests.support.reported_errors import told as faults_told
 

@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import gc, sys
-from smartgw.memory import Rebuilding
+from smartgw.base.os.memory import Rebuilding
 
 gc.disable()  # as good as in a gateway, where each step also resets its count
 rebuilding, before = Rebuilding(0.0), sys.getallocatedblocks()
@@ -25,7 +25,7 @@ def test_hosts_that_keep_changing_leak_no_memory() -> None:
 
 RECLAIMING = """
 import gc, weakref
-from smartgw.memory import Reclaiming
+from smartgw.base.os.memory import Reclaiming
 
 class Cycle:
     def __init__(self):

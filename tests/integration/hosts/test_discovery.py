@@ -13,7 +13,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 
 import pytest
 
-from smartgw.trust import Trust
+from smartgw.features.hosts.trust import Trust
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict

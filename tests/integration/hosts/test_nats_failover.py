@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.nats_monitor import NatsMonitor
+from smartgw.base.settings.load import Settings
+from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import AVOID_SECONDS, Bus, dial_order
 from smartgw_hosts.bus.connection import BusAddress

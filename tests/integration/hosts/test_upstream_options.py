@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
-from smartgw.cli.host_check import CheckResult, check_app
+from smartgw.commands import main as cli
+from smartgw.commands.host.check import CheckResult, check_app
 from smartgw_certs.local import new_authority
 from smartgw_hosts.sidecar import checks, upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.forward_tokens import Keyring
+from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.transport import headers
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.dialler import ConnectFailed

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from smartgw.config.peers import PeersConfig
-from smartgw.peers import follow
-from smartgw.peers.follow import DirectoryFollower
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.telemetry.metrics import render
+from smartgw.base.settings.peers import PeersConfig
+from smartgw.base.telemetry.metrics import render
+from smartgw.features.clusters import directory as follow
+from smartgw.features.clusters.directory import DirectoryFollower
+from smartgw.routing.clusters.view import ClusterView, Mode
 from tests.support.directory_server import (
     ScriptedValidator,
     answer,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.peers import sources
-from smartgw.peers.sources import Failure, Found, ListFile, Source, Validator
-from smartgw.routing.clusters import SourceFault
+from smartgw.features.clusters import sources
+from smartgw.features.clusters.sources import Failure, Found, ListFile, Source, Validator
+from smartgw.routing.clusters.view import SourceFault
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ClusterListFault
 from tests.support.directory_server import answer, chunked, list_text, validator
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.plugins.forward_auth import AskService, ServiceFailure
+from smartgw.proxy.plugins.forward_auth import AskService, ServiceFailure
 from smartgw.proxy.plugins.login_services import LoginServices
-from smartgw.rules.document import UpstreamUrl
+from smartgw.routing.rules.document import UpstreamUrl
 from tests.support.servers import free_port
 
 

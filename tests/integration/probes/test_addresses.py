@@ -7,8 +7,8 @@ import dns.message
 import dns.rcode
 import pytest
 
-from smartgw.probes.addresses import addresses_of
-from smartgw.probes.core.findings import ProbeTicket, result_of
+from smartgw.features.probes.addresses import addresses_of
+from smartgw.features.probes.findings import ProbeTicket, result_of
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.dns.resolvers import Resolver, address, missing
 

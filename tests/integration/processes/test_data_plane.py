@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.listeners import HTTP, ListeningSocket
-from smartgw.processes.data_plane import LocalDataPlane
-from smartgw.processes.drain import DrainStep
-from smartgw.processes.worker import Worker
+from smartgw.base.os.listeners import HTTP, ListeningSocket
+from smartgw.base.settings.load import Settings
+from smartgw.features.apps.rule_records import RulesHead
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.drain import DrainStep
+from smartgw.proxy.worker.main import Worker
 from smartgw.routing.table import HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.records import Record, encode, key_of, register
-from smartgw.state.rule_records import RulesHead
+from smartgw.state.kinds import Record, encode, key_of, register
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
 from tests.support.servers import PATIENCE, free_port
 from tests.support.tcp_servers import stop_listening
 
 if TYPE_CHECKING:
-    from smartgw.processes.channel import Channel
+    from smartgw.proxy.worker.channel import Channel
 
 HOSTNAME = "shop.apps.test"
 KEY = identity_of("any").public_key
@@ -112,7 +112,7 @@ async def until(condition: Callable[[], object]) -> None:
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     """A running rig without a host."""
     # It would set this process's garbage collector for a gateway's sake.
-    monkeypatch.setattr("smartgw.memory.keep_for_traffic", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     listening = socket.create_server(("127.0.0.1", 0))
     settings = Settings.model_validate(
         {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.processes import handover
+from smartgw.control.workers import handover
 
 
 def descriptors() -> set[str]:

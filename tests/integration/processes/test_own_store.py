@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from smartgw.admission.store_places import Places, StoreAddress
-from smartgw.processes.own_store import OwnStore, find
+from smartgw.control.workers.embedded_valkey import OwnStore, find
+from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
 from tests.support.gateway import wait_until
 from tests.support.servers import alive
 from tests.support.shared_counters import asking
@@ -60,7 +60,7 @@ def test_it_ends_with_a_gateway_that_is_killed() -> None:
     """6.6: after SIGKILL of the gateway no process stays."""
     script = (
         "import asyncio, uvloop\n"
-        "from smartgw.processes.own_store import OwnStore, find\n"
+        "from smartgw.control.workers.embedded_valkey import OwnStore, find\n"
         "async def run():\n"
         "    store = OwnStore(find())\n"
         "    await store.start()\n"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.listeners import ListeningSocket, acquire, activated, refuse_clients
+from smartgw.base.os.listeners import ListeningSocket, acquire, activated, refuse_clients
+from smartgw.base.settings.load import Settings
 from tests.support.servers import PATIENCE, free_port
 
 
@@ -97,7 +97,7 @@ def test_sockets_of_another_process_are_left_alone(env: dict[str, str]) -> None:
 def test_a_descriptor_that_is_no_socket(tmp_path: Path) -> None:
     """11.5: what the service manager passed and nobody can listen on is named."""
     script = (
-        "import os; from smartgw.listeners import activated\n"
+        "import os; from smartgw.base.os.listeners import activated\n"
         f"fd = os.open({str(tmp_path)!r}, os.O_RDONLY); os.dup2(fd, 3)\n"
         "env = {'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '1'}\n"
         "try: activated(env, os.getpid())\n"

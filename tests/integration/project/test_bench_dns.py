@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.demo.children import ProcessGuard
+from smartgw.commands.demo.children import ProcessGuard
 from tests.bench import dns_report, dns_stage
 from tests.bench.__main__ import Run, arguments
 from tests.bench.dns_stage import CASES, SERVERS, Load, command, parse_dnsperf, questions

@@ -24,14 +24,14 @@ from tests.support.paths import REPO
 # Libraries that are optional or slow to load, and so are imported only inside functions.
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
-    "smartgw.peers.certificate": {"cryptography"},
-    "smartgw.rules.upstreams": {"cryptography"},
-    "smartgw.admission.store_places": {"redis"},
-    "smartgw.cli.completion": {"shtab"},
-    "smartgw.cli.top": {"textual"},
-    "smartgw.domains.public_suffixes": {"publicsuffixlist"},
-    "smartgw.plugins.encoders": {"backports", "brotli", "compression"},
-    "smartgw.plugins.passwords": {"bcrypt"},
+    "smartgw.transport.peer_tls": {"cryptography"},
+    "smartgw.routing.rules.upstreams": {"cryptography"},
+    "smartgw.proxy.limits.redis_discovery": {"redis"},
+    "smartgw.commands.completion": {"shtab"},
+    "smartgw.features.dashboard.cli.top": {"textual"},
+    "smartgw.features.domains.public_suffixes": {"publicsuffixlist"},
+    "smartgw.proxy.plugins.encoders": {"backports", "brotli", "compression"},
+    "smartgw.proxy.plugins.scrypt": {"bcrypt"},
 }
 IO_MODULES = {
     *("asyncio", "io", "logging", "multiprocessing", "os", "random", "secrets", "select"),

@@ -10,7 +10,7 @@ import pytest
 
 from infra.release import components, gate
 from infra.release.__main__ import REPORT, SUMS, file_away, main
-from smartgw.installation.record import checksums, hash_files
+from smartgw.base.build.record import checksums, hash_files
 from tests.support.servers import free_port
 
 needs_scanner = pytest.mark.needs("osv-scanner")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from infra.release import artefacts
-from smartgw.installation import record
+from smartgw.base.build import record
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
 

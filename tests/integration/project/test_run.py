@@ -81,7 +81,7 @@ def make(folder: Path, lock: str) -> None:
     for name in ("run", "pyproject.toml", *LOCKS):
         shutil.copy(REPO / name, folder)
     (folder / "smartgw/cli").mkdir(parents=True)
-    shutil.copy(REPO / "smartgw/cli/__init__.py", folder / "smartgw/cli")
+    shutil.copy(REPO / "smartgw/commands/main.py", folder / "smartgw/cli")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/python").symlink_to(sys.executable)
     made = runpy.run_path(str(folder / "run"))

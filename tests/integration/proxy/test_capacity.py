@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from smartgw.capacity import CapacityLimit
-from smartgw.config.load import Settings
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.forward_tokens import Keyring
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.settings.load import Settings
+from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.http1_client import UpstreamConnection

@@ -13,11 +13,11 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.errors import Reason
-from smartgw.listeners import HTTP, ListeningSocket
-from smartgw.processes.data_plane import LocalDataPlane
-from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.base.errors import Reason
+from smartgw.base.os.listeners import HTTP, ListeningSocket
+from smartgw.base.settings.load import Settings
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
 from smartgw.transport.exchange import Downstream, Exchange
 from smartgw.transport.forwarded import ForwardedHeaders
@@ -184,7 +184,7 @@ class Host(asyncio.Protocol):
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     # It would set this process's garbage collector for a gateway's sake.
-    monkeypatch.setattr("smartgw.memory.keep_for_traffic", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     made = Rig(tmp_path)
     server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
     await made.start(server.sockets[0].getsockname()[1])

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.secrets import MAX_REVEALED_BYTES
 from smartgw.proxy import app_rules
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.routing.table import AppUpdate
-from smartgw.tenants.secret_names import MAX_REVEALED_BYTES
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding
 
 RESPOND = responding("ok")["plugins"][0]

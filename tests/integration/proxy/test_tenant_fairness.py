@@ -11,9 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.admission import table
-from smartgw.plugins.passwords import hash_password
-from smartgw.proxy.plugins import limits, login_services, passwords
+from smartgw.proxy.limits import table
+from smartgw.proxy.plugins import limit_counters as limits
+from smartgw.proxy.plugins import login_services, passwords
+from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upgrade import Relay

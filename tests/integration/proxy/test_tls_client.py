@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.rules.document import UpstreamUrl
-from smartgw.telemetry.counters import Counters
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.counters import Counters
+from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.dialler import ConnectFailed, Dialler
 from smartgw.transport.upstream.tls_client import TlsClient

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from smartgw.domains.life import ClaimState
+from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.routing.policy import AppState
-from smartgw.state.records import kind_of
+from smartgw.state.kinds import kind_of
 from tests.support.state_stores import Gateways
 from tests.support.tenant_writes import OK, OPERATOR, TenantWrites
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.bundles.signed import FileFault
-from smartgw.state.disk import StateFolder
-from smartgw.state.last_good import KIND, Contents, encode, encode_host
+from smartgw.features.hosts.cache_file import KIND, Contents, encode, encode_host
+from smartgw.state.disk.folder import StateFolder
+from smartgw.state.disk.signed import FileFault
 from smartgw_hosts import keyfile
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import REPO

@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.domains.life import ClaimState
-from smartgw.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.processes.messages import parted, registered_messages
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.features.domains.records import MAX_SEEN, DomainClaim, Look, domain_key
+from smartgw.proxy.worker.messages import parted, registered_messages
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.domain_records import MAX_SEEN, DomainClaim, Look, domain_key
-from smartgw.state.durable import NameTaken
-from smartgw.state.records import (
+from smartgw.state.interface import NameTaken
+from smartgw.state.kinds import (
     Record,
     Unreadable,
     app_key,

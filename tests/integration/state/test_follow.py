@@ -1,4 +1,4 @@
-"""How a gateway keeps up with the bucket, whatever happens to it (smartgw/state/follow.py)."""
+"""How a gateway keeps up with the bucket, whatever happens to it (smartgw/state/watcher.py)."""
 
 import asyncio
 import json
@@ -8,9 +8,9 @@ import pytest
 
 from smartgw.state import jetstream
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.durable import StateUnavailable
+from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, answer, entry, place
-from smartgw.state.records import app_key, register
+from smartgw.state.kinds import app_key, register
 from smartgw_hosts.bus.queue import Delivery
 from tests.support.jetstream_api import back_up, put_back
 from tests.support.reported_errors import told as faults_told

@@ -22,20 +22,20 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from smartgw.api.changes.document import read_document
-from smartgw.api.forms.changes import ChangeWrite
-from smartgw.changes.history import past_change
-from smartgw.domains.life import EXPIRES, ClaimState
-from smartgw.rollouts.core.progress import RolloutState
-from smartgw.rollouts.rollout import rollout_in
+from smartgw.base.reserved_names import Reserved
+from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.rule_records import ruled_app
+from smartgw.features.changes.api.document import read_document
+from smartgw.features.changes.history import past_change
+from smartgw.features.domains.lifecycle import EXPIRES, ClaimState
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.rollouts.progress import RolloutState
+from smartgw.features.rollouts.rollout import rollout_in
+from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
-from smartgw.routing.reserved import Reserved
 from smartgw.state.desired import Desired
-from smartgw.state.domain_records import DomainClaim
-from smartgw.state.durable import ChangeRefused
-from smartgw.state.records import App
-from smartgw.state.rule_records import ruled_app
-from smartgw.tenants.records import Tenant
+from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import App
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of
 from tests.support.servers import Nats

@@ -3,8 +3,8 @@
 import pytest
 
 from smartgw.state import jetstream
-from smartgw.state.durable import NameTaken, StateUnavailable
-from smartgw.state.records import register
+from smartgw.state.interface import NameTaken, StateUnavailable
+from smartgw.state.kinds import register
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET, Gateways, until
 

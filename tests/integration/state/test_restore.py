@@ -8,18 +8,24 @@ from typing import Any
 
 import pytest
 
-from smartgw.backup import archive
-from smartgw.backup.archive import Backup, BackupError, BucketSnapshot, read_backup, write_backup
-from smartgw.backup.client import BucketClient, connect
-from smartgw.backup.restore import needs_force, newer_changes, plan_restore, restore_bucket
-from smartgw.backup.sources import from_nats
-from smartgw.config.load import Settings
-from smartgw.problems.problem import ProblemId
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.problem import ProblemId
+from smartgw.features.backup import archive
+from smartgw.features.backup.archive import (
+    Backup,
+    BackupError,
+    BucketSnapshot,
+    read_backup,
+    write_backup,
+)
+from smartgw.features.backup.client import BucketClient, connect
+from smartgw.features.backup.restore import needs_force, newer_changes, plan_restore, restore_bucket
+from smartgw.features.backup.sources import from_nats
+from smartgw.features.domains.records import DomainProber
 from smartgw.state import jetstream
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.domain_records import DomainProber
-from smartgw.state.records import Record, app_key, encode, key_of, register
+from smartgw.state.kinds import Record, app_key, encode, key_of, register
 from tests.support.paths import REPO
 from tests.support.state_stores import Gateways, NatsCluster, until
 

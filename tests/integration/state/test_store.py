@@ -6,10 +6,10 @@ import pytest
 
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
-from smartgw.state.durable import Conflict, NameTaken, StateUnavailable
-from smartgw.state.records import VERSION, app_key, encode, enrolment_key, register
+from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
+from smartgw.state.kinds import VERSION, app_key, encode, enrolment_key, register
+from smartgw.state.requests import Nobody
 from smartgw_hosts.bus.queue import Delivery
-from smartgw_hosts.bus.requests import Nobody
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.reported_errors import told as faults_told

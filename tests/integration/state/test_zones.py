@@ -10,13 +10,14 @@ from functools import cache
 import nats
 import pytest
 
-from smartgw.state import jetstream, zone_store
-from smartgw.state import zones as zones_module
+from smartgw.features.dns import catalog as zones_module
+from smartgw.features.dns import store as zone_store
+from smartgw.features.dns.catalog import Contents
+from smartgw.features.dns.records import PARTS, ZoneHead, ZonePart, head_key, part_key
+from smartgw.state import jetstream
 from smartgw.state.desired import Stored
-from smartgw.state.durable import Conflict, StateUnavailable
-from smartgw.state.records import Record, encode, key_of
-from smartgw.state.zone_records import PARTS, ZoneHead, ZonePart, head_key, part_key
-from smartgw.state.zones import Contents
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns.zones.edits import Change, EditRefused, Why, apply, build, edit
 from smartgw_dns.zones.zone import RRset, Zone
 from smartgw_dns.zones.zone_storage import pack

@@ -8,11 +8,19 @@ from datetime import timedelta
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.problems.counts import OTHER
-from smartgw.usage import book, ledger
-from smartgw.usage.book import MAX_DAYS, MAX_DOCUMENT, UsageBook, UsageKey, UsageSums, read_document
-from smartgw.usage.ledger import UsageLedger, today
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.traffic_counts import OTHER
+from smartgw.features.metering import ledger
+from smartgw.features.metering import usage as book
+from smartgw.features.metering.ledger import UsageLedger, today
+from smartgw.features.metering.usage import (
+    MAX_DAYS,
+    MAX_DOCUMENT,
+    UsageBook,
+    UsageKey,
+    UsageSums,
+    read_document,
+)
 from smartgw_hosts.bus.client import Bus
 from tests.support.servers import Nats
 from tests.support.state_stores import until

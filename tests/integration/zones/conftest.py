@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli import main
-from smartgw.config.limits import RatesConfig
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, api_of
 from tests.support.api.server import serving

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.api.zones import MOST_FILE
-from smartgw.cli.zones import zone_of
-from smartgw.config.limits import RatesConfig
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.features.dns.api.zones import MOST_FILE
+from smartgw.features.dns.cli.zones import zone_of
 from tests.support.api.fakes import FakeGateway
 from tests.support.paths import DATA_DIR
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from smartgw.changes.verdicts import check_readable
-from smartgw.problems.report import DnsReport, GatewayReport
+from smartgw.base.vault import make_vault
+from smartgw.control.health.heartbeat import DnsReport, GatewayReport
+from smartgw.control.sync.acks import check_readable
+from smartgw.features.dns import upkeep
+from smartgw.features.dns.records import head_key
 from smartgw.state.desired import Draft, KeyValueEntry
-from smartgw.state.durable import ChangeRefused
-from smartgw.state.records import Unreadable, decode, encode, key_of
-from smartgw.state.vault import make_vault
-from smartgw.state.zone_records import head_key
-from smartgw.zones import upkeep
+from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import Unreadable, decode, encode, key_of
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signing import DAY
 from tests.support.api.fakes import FakeGateway

@@ -10,9 +10,9 @@ import dns.message
 import nats
 import pytest
 
-from smartgw.config.dns import DnsConfig, SecondaryConfig
-from smartgw.zones import secondaries
-from smartgw.zones.secondaries import Secondaries
+from smartgw.features.dns import secondaries
+from smartgw.features.dns.secondaries import Secondaries
+from smartgw.features.dns.settings import DnsConfig, SecondaryConfig
 from smartgw_dns import server
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones.edits import is_higher

@@ -1,6 +1,6 @@
 """A parent that others serve: Knot, which is also asked in place of a resolver (8.10)."""
 
-from smartgw.zones.survey import Answers, ZoneSurvey, parent_view
+from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
 from smartgw_dns.authority import Authority
 from smartgw_dns.dnssec.signer import ds_of
 from smartgw_dns.dnssec.signing import ParentView

@@ -4,38 +4,38 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from smartgw.admission.meter import Meter
-from smartgw.admission.span import Span
-from smartgw.admission.table import Table
-from smartgw.api.api import Api
-from smartgw.api.audit import Audit
-from smartgw.api.callers.credentials import Credentials
-from smartgw.api.callers.operator import Operator
-from smartgw.api.gateway import GatewayView
-from smartgw.certificates.orders import CertificateOrders
-from smartgw.changes.verdicts import GatewayAnswers
-from smartgw.config.fields import AuthConfig, Settings
-from smartgw.config.limits import RatesConfig
-from smartgw.domain_checks.watcher import DomainWatcher
-from smartgw.gateway_queries import GatewayQueries
-from smartgw.nameserver import Nameserver
-from smartgw.problems.app_counts import AppCounts
-from smartgw.problems.changes import ChangeLog
-from smartgw.problems.events import EventLog
-from smartgw.problems.history import Course, ProblemHistory
-from smartgw.problems.hosts import HostWatch
-from smartgw.problems.report import GatewayReport, Presence, ReportedProblem, SharedProblem
-from smartgw.problems.requests import RequestBook
-from smartgw.problems.traffic import TrafficWatch
+from smartgw.base.readiness import Phase
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.settings.core import AuthConfig, Settings
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.failed_requests import RequestBook
+from smartgw.base.telemetry.metrics import Family, counter
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.app_counts import AppCounts
+from smartgw.control.health.changes import ChangeLog
+from smartgw.control.health.events import EventLog
+from smartgw.control.health.heartbeat import GatewayReport, Presence, ReportedProblem, SharedProblem
+from smartgw.control.health.history import Course, ProblemHistory
+from smartgw.control.health.queries import GatewayQueries
+from smartgw.control.health.traffic import TrafficWatch
+from smartgw.control.sync.acks import GatewayAnswers
+from smartgw.features.certificates.acme.orders import CertificateOrders
+from smartgw.features.dns.service import Nameserver
+from smartgw.features.domains.service import DomainWatcher
+from smartgw.features.hosts.problems import HostWatch
+from smartgw.features.metering.ledger import UsageLedger
+from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.explain import Question
-from smartgw.readiness import Phase
-from smartgw.routing.reserved import Reserved
-from smartgw.state.durable import DurableState
-from smartgw.telemetry.counters import Counters
-from smartgw.telemetry.metrics import Family, counter
-from smartgw.usage.ledger import UsageLedger
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.table import Table
+from smartgw.state.interface import DurableState
 from smartgw_hosts.registry.records import HostState
-from smartgw_hosts.tunnel.dialled import TunnelledHosts
 
 
 @dataclass(frozen=True, slots=True)

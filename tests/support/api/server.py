@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-from smartgw.api.server import serve_on
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.control.api.server import serve_on
 
 
 @asynccontextmanager

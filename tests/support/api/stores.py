@@ -7,7 +7,7 @@ import asyncio
 import time
 
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, Stored
-from smartgw.state.durable import (
+from smartgw.state.interface import (
     ChangeCheck,
     ChangePlan,
     Committed,
@@ -16,11 +16,11 @@ from smartgw.state.durable import (
     PastWrite,
     StateUnavailable,
 )
-from smartgw.state.records import App, Record, encode, key_of
+from smartgw.state.kinds import App, Record, encode, key_of
 
 
 class MemoryStore:
-    """A `smartgw.state.durable.DurableState`. `away`: writes are refused, and reads grow old."""
+    """A `smartgw.state.interface.DurableState`. `away`: writes are refused, and reads grow old."""
 
     def __init__(self) -> None:
         self.desired = Desired()

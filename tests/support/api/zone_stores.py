@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from smartgw.config.load import Settings
-from smartgw.config.vault import VaultConfig
-from smartgw.nameserver import Nameserver
+from smartgw.base.settings.load import Settings
+from smartgw.base.settings.vault import VaultConfig
+from smartgw.features.dns.records import ZoneHead
+from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored
-from smartgw.state.records import Record
-from smartgw.state.zone_records import ZoneHead
+from smartgw.state.kinds import Record
 from tests.support.api.fakes import SETTINGS
 from tests.support.api.stores import MemoryStore
 from tests.support.gateway import seed_file

@@ -5,7 +5,7 @@ DIR has the form of tests/data/admission. Ends with `N passed, N failed`.
 
 import sys
 
-from smartgw import native
+from smartgw.base.build import native
 
 if __name__ == "__main__":
     native.install()  # after `smartgw compile` the cases meet the compiled code

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw.callers.consumer import CallerRefusal, may_ask
-from smartgw.callers.credentials import shown, without_keys
-from smartgw.callers.key_set import parse_keys
-from smartgw.callers.keys import ApiKey, id_in, judge_key
-from smartgw.callers.scopes import may_use
-from smartgw.callers.terms import OPEN, read_terms
-from smartgw.callers.tokens import Issuer, Refusal, Role, consumer_of, judge, refused
-from smartgw.errors import ANSWERS
+from smartgw.base.errors import ANSWERS
+from smartgw.proxy.auth.api_keys import ApiKey, id_in, judge_key
+from smartgw.proxy.auth.jwks import parse_keys
+from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, consumer_of, judge, refused
+from smartgw.proxy.auth.scopes import may_use
+from smartgw.routing.access_policy import OPEN, read_terms
+from smartgw.routing.consumer import CallerRefusal, may_ask
+from smartgw.routing.credentials import shown, without_keys
 from smartgw_hosts.protocol.enrolment import allows
 from tests.support.cases.domains import Outcome, lines
 

@@ -10,16 +10,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.admission.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
-from smartgw.admission.meter import check_of
-from smartgw.admission.span import Span
-from smartgw.admission.table import Table
-from smartgw.callers.terms import read_budget, read_terms, read_weights
-from smartgw.calls.body_reader import BadCall
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.operations import FORMATS, CallFormat, find_operation
-from smartgw.calls.plan import plan
-from smartgw.calls.usage import UsageReader, settle
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_operation
+from smartgw.features.metering.data.plan import plan
+from smartgw.features.metering.data.usage import UsageReader, settle
+from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
+from smartgw.proxy.limits.meter import check_of
+from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.table import Table
+from smartgw.routing.access_policy import read_budget, read_terms, read_weights
 from tests.support.cases.domains import Outcome, lines
 from tests.support.lua_limiter import Script
 from tests.support.servers import Valkey

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.domains import life
-from smartgw.domains.life import ClaimState, Life
-from smartgw.domains.names import NameRefused, canonical_domain
-from smartgw.domains.proofs import (
+from smartgw.base.reserved_names import Reserved
+from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains.lifecycle import ClaimState, Life
+from smartgw.features.domains.names import NameRefused, canonical_domain
+from smartgw.features.domains.proofs import (
     PROVEN,
     AliasLook,
     DomainProof,
@@ -31,8 +32,7 @@ from smartgw.domains.proofs import (
     verdict_of,
     wrong_names,
 )
-from smartgw.domains.public_suffixes import is_public_suffix
-from smartgw.routing.reserved import Reserved
+from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
 
 BASE = "smart-app.example"

@@ -14,28 +14,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.admission.callers import caller_of
-from smartgw.admission.strangers import StrangerLimit
-from smartgw.calls.body_reader import BadCall
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.requested_model import is_form, requested_model
-from smartgw.errors import Reason
-from smartgw.models.catalogue import Deployment, Standing, candidates
-from smartgw.models.salts import salts_of
-from smartgw.routing.tunnel_retries import (
+from smartgw.base.client_key import caller_of
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.outcomes import outcome_of
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.requested_model import is_form, requested_model
+from smartgw.features.metering.data.salts import salts_of
+from smartgw.features.tunnels.admission import OpeningNonce, TunnelTrust, judge
+from smartgw.features.tunnels.anonymous_limit import StrangerLimit
+from smartgw.routing.clusters.tunnel_retries import (
     Begun,
     Elsewhere,
     TunnelEvent,
     TunnelRetry,
     after_failure,
 )
-from smartgw.telemetry.outcomes import outcome_of
+from smartgw.routing.model_catalogue import Deployment, Standing, candidates
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.tunnel.judge import OpeningNonce, TunnelTrust, judge
 from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
-from smartgw_hosts.tunnel.tokens import EnrolmentToken
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 from tests.support.cases.models import Catalogues
 

@@ -22,7 +22,7 @@ import dns.message
 import dns.query
 import dns.tsig
 
-from smartgw.cli.endpoint import ApiEndpoint, ask_any
+from smartgw.cli.client import ApiEndpoint, ask_any
 from smartgw_dns.authority import serial_in
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import Authoritative, Bind, Knot, Nsd, Pdns

@@ -5,11 +5,11 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from smartgw.executor import BackgroundExecutor
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.features.dns.catalog import Version, Zones
+from smartgw.features.dns.store import ZoneStore
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.durable import Conflict
-from smartgw.state.zone_store import ZoneStore
-from smartgw.state.zones import Version, Zones
+from smartgw.state.interface import Conflict
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.zone import Zone

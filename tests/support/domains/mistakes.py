@@ -4,11 +4,11 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from smartgw.domain_checks.prober import ProofProber, Seen
-from smartgw.domains import hints
-from smartgw.domains.hints import Expected
-from smartgw.domains.proofs import DomainProof, ProofFault
-from smartgw.routing.reserved import Reserved
+from smartgw.base.reserved_names import Reserved
+from smartgw.features.domains import hints
+from smartgw.features.domains.hints import Expected
+from smartgw.features.domains.prober import ProofProber, Seen
+from smartgw.features.domains.proofs import DomainProof, ProofFault
 from smartgw_dns.authority import Authority
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_hosts.protocol.addresses import public

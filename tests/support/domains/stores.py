@@ -1,10 +1,10 @@
 """A store in memory that watchers of domains follow."""
 
-from smartgw.domain_checks.watcher import DomainWatcher
+from smartgw.features.domains.records import DomainClaim, DomainProber
+from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.desired import StateDifference, Stored
-from smartgw.state.domain_records import DomainClaim, DomainProber
-from smartgw.state.durable import NameTaken
-from smartgw.state.records import Record, key_of
+from smartgw.state.interface import NameTaken
+from smartgw.state.kinds import Record, key_of
 from tests.support.api.stores import MemoryStore
 
 

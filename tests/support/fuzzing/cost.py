@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from smartgw.callers.key_set import KeySet
-from smartgw.callers.tokens import Issuer, Role, bearer, judge
+from smartgw.proxy.auth.jwks import KeySet
+from smartgw.proxy.auth.jwt import Issuer, Role, bearer, judge
 from smartgw.proxy.sticky import Callers, without_ours
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.records import encode, register
+from smartgw.state.kinds import encode, register
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
 from smartgw_dns.transfers.primary import Primary

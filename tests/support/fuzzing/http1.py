@@ -18,7 +18,7 @@ from ipaddress import ip_network
 
 import httptools
 
-from smartgw.errors import REFUSED_MESSAGE
+from smartgw.base.errors import REFUSED_MESSAGE
 from smartgw.routing import cors
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.wellknown import is_reserved

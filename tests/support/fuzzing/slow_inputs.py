@@ -17,13 +17,13 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from smartgw import native
+from smartgw.base.build import native
 
 if __name__ == "__main__":
     native.install()  # as `smartgw` does, before anything that may be compiled is imported
 
-from smartgw.callers.key_set import parse_keys
-from smartgw.callers.tokens import key_set
+from smartgw.proxy.auth.jwks import parse_keys
+from smartgw.proxy.auth.jwt import key_set
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.cost import MOST, Meter

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 
 import pytest
 
+from smartgw.features.tunnels.admission import Admission, OpeningNonce, TunnelTrust, judge
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
-from smartgw_hosts.tunnel.judge import Admission, OpeningNonce, TunnelTrust, judge
 from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, opening_length, read_opening
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream

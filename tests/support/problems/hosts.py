@@ -1,8 +1,8 @@
 """Builds host records and evaluates their problems."""
 
-from smartgw.problems.hosts import HostWatch
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import Problem
+from smartgw.base.telemetry.problem import Problem
+from smartgw.control.health.root_cause import judge
+from smartgw.features.hosts.problems import HostWatch
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.support.reported_errors import GATEWAY

@@ -1,8 +1,6 @@
 """Sample inputs for problem reports."""
 
-from smartgw.problems.report import (
-    subject_of,
-)
+from smartgw.control.health.heartbeat import subject_of
 from smartgw_hosts.protocol.identity import Identity
 
 EAST = Identity.from_seed(bytes(32))

@@ -1,6 +1,6 @@
 """Sample problems for tests of reports and their rendering."""
 
-from smartgw.problems.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
 
 BUS = PartFault(ProblemId.BUS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
 STATE = PartFault(ProblemId.STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.admission import budgets
-from smartgw.admission.bucket import MOST_OWED, REFILL_MS, UnitBucket
-from smartgw.admission.budgets import Budget, Charged, MemoryBudgets, Refused, Unavailable
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import Table
+from smartgw.proxy.limits import budgets
+from smartgw.proxy.limits.bucket import MOST_OWED, REFILL_MS, UnitBucket
+from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, Unavailable
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table
 
 STEPS = st.lists(
     st.tuples(st.integers(0, 70_000), st.integers(-40, 90), st.booleans()), max_size=20

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from smartgw.callers.terms import TokenWeights
-from smartgw.calls.body_reader import FILE_TOKENS, BadCall
-from smartgw.calls.cap_refusal import MAX_CORRECTIONS, corrected
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.plan import fit_remaining
-from smartgw.calls.requested_model import requested_model, with_model
+from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
+from smartgw.features.metering.data.cap_refusal import MAX_CORRECTIONS, corrected
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.plan import fit_remaining
+from smartgw.features.metering.data.requested_model import requested_model, with_model
+from smartgw.routing.access_policy import TokenWeights
 from tests.unit.admission.test_call_costs import BASE64, CHAT, URL, planned
 
 VLLM = "This model's maximum context length is 4096 tokens"

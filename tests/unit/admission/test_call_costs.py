@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from smartgw.callers.terms import LlmTerms, TokenWeights, read_terms
-from smartgw.calls.body_reader import FILE_TOKENS, BadCall
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.operations import FORMATS, CallFormat, find_rewritten
-from smartgw.calls.plan import CallPlan, plan
-from smartgw.calls.usage import UsageReader, settle
+from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_rewritten
+from smartgw.features.metering.data.plan import CallPlan, plan
+from smartgw.features.metering.data.usage import UsageReader, settle
+from smartgw.routing.access_policy import LlmTerms, TokenWeights, read_terms
 
 CHAT = "chat/completions"
 BASE64 = "QUJD" * 25_000

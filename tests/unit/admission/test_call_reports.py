@@ -8,28 +8,32 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.callers.terms import override_llm, read_terms, write_terms
-from smartgw.calls.call import MeteredCall
-from smartgw.calls.operations import FORMATS, EventStyle
-from smartgw.calls.output_counter import OutputCounter
-from smartgw.calls.usage import UsageReader
-from smartgw.errors import Reason
-from smartgw.models.prices import COST_SCALE
-from smartgw.problems.counts import MAX_KEYS, OTHER, TrafficCounts
-from smartgw.problems.model_counts import (
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry import metrics
+from smartgw.base.telemetry.gen_ai import gen_ai_families
+from smartgw.base.telemetry.model_counts import (
     MAX_CLIENT_NAMES,
     MAX_LABEL_SETS,
     CallReport,
     ModelCounts,
     labels_of,
 )
-from smartgw.processes.messages import encode
-from smartgw.proxy.call_reports import MAX_NAMES_PER_CALLER, ClientModelNames, report_call
-from smartgw.telemetry import metrics
-from smartgw.telemetry.gen_ai import gen_ai_families
+from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.call_reports import (
+    MAX_NAMES_PER_CALLER,
+    ClientModelNames,
+    report_call,
+)
+from smartgw.features.metering.data.operations import FORMATS, EventStyle
+from smartgw.features.metering.data.output_counter import OutputCounter
+from smartgw.features.metering.data.usage import UsageReader
+from smartgw.features.metering.report import UsageReport, csv_line
+from smartgw.features.metering.usage import UsageKey, UsageSums
+from smartgw.proxy.worker.messages import encode
+from smartgw.routing.access_policy import override_llm, read_terms, write_terms
+from smartgw.routing.model_prices import COST_SCALE
 from smartgw.transport.exchange import Exchange
-from smartgw.usage.book import UsageKey, UsageSums
-from smartgw.usage.report import UsageReport, csv_line
 
 PRICES = {"llama": {"input": 2, "cached": 0.5, "output": 10}, "*": {"input": 1, "output": 1}}
 ROLE = b'data: {"choices":[{"delta":{"role":"assistant","content":""}}]}\n\n'

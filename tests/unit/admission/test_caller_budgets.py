@@ -4,16 +4,16 @@ import json
 
 import pytest
 
-from smartgw.admission.budgets import Budget, Charged, MemoryBudgets, Refused
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import Table
-from smartgw.admission.window import DAY
-from smartgw.callers.terms import LlmTerms, TokenWeights, UnitBudgets
-from smartgw.calls.body_reader import BadCall
-from smartgw.calls.caller_budgets import CallerBudgets
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.operations import FORMATS
-from smartgw.calls.plan import CallPlan, plan
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.caller_budgets import CallerBudgets
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.operations import FORMATS
+from smartgw.features.metering.data.plan import CallPlan, plan
+from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.window import DAY
+from smartgw.routing.access_policy import LlmTerms, TokenWeights, UnitBudgets
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
 
 ONLY_ONE = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.admission.limit_fields import LimitFields, LimitPolicy
+from smartgw.transport.limit_headers import LimitFields, LimitPolicy
 
 
 def lines_of(fields: LimitFields) -> list[bytes]:

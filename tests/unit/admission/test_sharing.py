@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.admission.sharing import Pressure, connection_limits, may_have_more
+from smartgw.base.fair_share import Pressure, connection_limits, may_have_more
 
 
 def fill(limit: int, holders: int) -> list[int]:

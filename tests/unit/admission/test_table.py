@@ -8,9 +8,9 @@ import tracemalloc
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import SHARED, Table
-from smartgw.admission.window import Window
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import SHARED, Table
+from smartgw.proxy.limits.window import Window
 
 MINUTE = Span.of(60)
 

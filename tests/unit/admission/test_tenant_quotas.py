@@ -4,16 +4,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.admission import budgets
-from smartgw.admission.budgets import Budget, Charged, MemoryBudgets, Unavailable
-from smartgw.admission.span import SECOND, Span
-from smartgw.admission.table import Table, TenantTables
-from smartgw.admission.window import DAY
-from smartgw.calls.room import BodyRoom
-from smartgw.plugins.encoders import MAX_ENCODERS, new_encoder
-from smartgw.problems.app_counts import MAX_APPS, MAX_UPSTREAMS, OTHER, AppCounts
-from smartgw.problems.counts import TrafficCounts
-from smartgw.table_quota import TableQuota
+from smartgw.base.table_quota import TableQuota
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.health.app_counts import MAX_APPS, MAX_UPSTREAMS, OTHER, AppCounts
+from smartgw.proxy.limits import budgets
+from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Unavailable
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.window import DAY
+from smartgw.proxy.plugins.encoders import MAX_ENCODERS, new_encoder
+from smartgw.transport.body_memory import BodyRoom
 
 MINUTE = Span.of(60)
 

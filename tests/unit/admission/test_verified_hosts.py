@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from smartgw.admission.verified_hosts import (
+from smartgw.features.tunnels.verified_hosts import (
     FRESH_SECONDS,
     KEPT_SECONDS,
     HostClaim,

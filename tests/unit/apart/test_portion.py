@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.apart.kept import KeptBundle
-from smartgw.apart.portion import Portion
-from smartgw.apart.source import BundleSource
-from smartgw.apart.taken import Addressee, TakenBundle
-from smartgw.bundles.bundle import DIFFERENCE, BundleScope, HighestSeen
-from smartgw.bundles.signed import FileFault, SnapshotRefused
-from smartgw.callers.keys import ApiKey
+from smartgw.features.apps.rule_records import PLATFORM, RulesHead
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.remote.cache import KeptBundle
+from smartgw.features.remote.scope import Portion
+from smartgw.features.remote.source import BundleSource
+from smartgw.features.remote.verify import Addressee, TakenBundle
+from smartgw.features.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
-from smartgw.state.records import App, Record, decode, key_of
-from smartgw.state.rule_records import PLATFORM, RulesHead
-from smartgw.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.state.disk.bundle import DIFFERENCE, BundleScope, HighestSeen
+from smartgw.state.disk.signed import FileFault, SnapshotRefused
+from smartgw.state.kinds import App, Record, decode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
-from smartgw_hosts.tunnel.tokens import EnrolmentToken
 from tests.support.gateway import identity_of
 from tests.support.tenant_gateways import SIGNER
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.callers.credentials import masked, shown, without_keys
-from smartgw.callers.keys import make_text
+from smartgw.proxy.auth.api_keys import make_text
+from smartgw.routing.credentials import masked, shown, without_keys
 
 KEY = make_text("0" * 12, "x" * 32).encode()
 PROTOCOLS = b"Sec-WebSocket-Protocol: "

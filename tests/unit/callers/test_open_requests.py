@@ -6,10 +6,10 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.callers.keys import digest_of
-from smartgw.config.fields import AuthConfig
-from smartgw.errors import Reason
-from smartgw.proxy.app_tokens import FRESH_SECONDS
+from smartgw.base.errors import Reason
+from smartgw.base.settings.core import AuthConfig
+from smartgw.proxy.auth.api_keys import digest_of
+from smartgw.proxy.auth.token_cache import FRESH_SECONDS
 from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of

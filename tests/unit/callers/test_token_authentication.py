@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.config.fields import AuthConfig
-from smartgw.problems.counts import TrafficCounts
-from smartgw.proxy.app_tokens import FRESH_SECONDS, OLD_SECONDS
+from smartgw.base.settings.core import AuthConfig
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.proxy.auth.token_cache import FRESH_SECONDS, OLD_SECONDS
 from smartgw.proxy.log_line import count, entry_of
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer

@@ -8,12 +8,12 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from smartgw.callers.consumer import CallerRefusal
-from smartgw.callers.key_set import ALGORITHMS, KeysRefused, parse_keys
-from smartgw.callers.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights
-from smartgw.callers.terms import OPEN
-from smartgw.callers.tokens import Caller, Issuer, Refusal, Role, consumer_of, judge
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
+from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights
+from smartgw.proxy.auth.jwks import ALGORITHMS, KeysRefused, parse_keys
+from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, consumer_of, judge
+from smartgw.routing.access_policy import OPEN
+from smartgw.routing.consumer import CallerRefusal
 from smartgw_hosts.protocol.identity import decode64, encode64
 
 NOW = 1_000

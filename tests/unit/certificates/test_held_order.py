@@ -4,11 +4,11 @@ import asyncio
 import contextlib
 from typing import cast
 
-from smartgw.certificates.bucket import RecordBucket
-from smartgw.certificates.held_order import HeldOrder
-from smartgw.certificates.records import CertificateRecord
+from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.records import CertificateRecord
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.durable import Conflict, StateUnavailable
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.side_bucket import RecordBucket
 
 
 class SlowBucket:

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.certificates import sleeping
-from smartgw.certificates.kept import KeptRecords
-from smartgw.certificates.records import CertificateRecord, certificate_key
-from smartgw.certificates.sleeping import SleepingCertificates
+from smartgw.base.vault import Vault
+from smartgw.features.certificates.data import cache as sleeping
+from smartgw.features.certificates.data.cache import SleepingCertificates
+from smartgw.features.certificates.records import CertificateRecord, certificate_key
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.vault import Vault
+from smartgw.state.side_bucket_file import KeptRecords
 from tests.support.gateway import identity_of
 from tests.support.tls import authority
 

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.callers.terms import AppTerms
-from smartgw.changes.refusals import TRIAL_SECONDS, NackReason, Refusals
+from smartgw.control.sync.nacks import TRIAL_SECONDS, NackReason, Refusals
+from smartgw.features.apps.rule_records import RulesHead
+from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
-from smartgw.state.records import App, Record, encode, key_of
-from smartgw.state.rule_records import RulesHead
+from smartgw.state.kinds import App, Record, encode, key_of
 
 
 def rules(app_id: str, number: int, *, lacking: bool = False) -> RulesHead:

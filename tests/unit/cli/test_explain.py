@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.cli import CommandError
-from smartgw.cli.explain import followed, nearest_hostname, requested
+from smartgw.cli.errors import CommandError
+from smartgw.features.apps.cli.explain import followed, nearest_hostname, requested
 
 NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example")
 

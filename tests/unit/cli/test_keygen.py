@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw import cli
+from smartgw.commands import main as cli
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership import clusters
 from smartgw_hosts.protocol import enrolment

@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli import CommandError, local_gateway, main
-from smartgw.scratch import ENDPOINT_FILE, ScratchFolder, folders_in_use, write_private
+from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, folders_in_use, write_private
+from smartgw.cli import local_gateway
+from smartgw.cli.errors import CommandError
+from smartgw.commands.main import main
 
 DEFAULT = "127.0.0.1:9080"
 Publish = Callable[..., Path]
@@ -18,7 +20,7 @@ Publish = Callable[..., Path]
 @pytest.fixture
 def publish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Publish]:
     """Yield a function that publishes an address as a running gateway does."""
-    monkeypatch.setattr("smartgw.scratch.folders_in_use", folders_in_use)
+    monkeypatch.setattr("smartgw.base.os.scratch.folders_in_use", folders_in_use)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(local_gateway, "SYSTEM_CONFIG", tmp_path / "smartgw.toml")
     for name in ("SMARTGW_CONFIG", "SMARTGW_LISTEN__INTERNAL", "SUDO_UID"):

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw import cli
 from smartgw.cli.parser import COMMON, Parser
+from smartgw.commands import main as cli
 
 
 def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:

@@ -2,14 +2,14 @@
 
 import tomllib
 
-from smartgw.cli.settings_doc import page
-from smartgw.config.fields import Settings
-from smartgw.config.values import Section
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import Section
+from smartgw.commands.settings_doc import page
 from tests.support.paths import REPO
 
 
 def test_the_page_is_up_to_date() -> None:
-    """docs/configuration.md is what `python -m smartgw.cli.settings_doc` prints now."""
+    """docs/configuration.md is what `python -m smartgw.commands.settings_doc` prints now."""
     assert (REPO / "docs/configuration.md").read_text() == page()
 
 

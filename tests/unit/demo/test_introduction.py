@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.demo.introduction import introduction
+from smartgw.commands.demo.introduction import introduction
 
 
 def facts(clusters: int) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.domain_checks.turns import LookTurns
+from smartgw.features.domains.scheduler import LookTurns
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 30), st.booleans())))

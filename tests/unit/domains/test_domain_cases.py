@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.domains.names import canonical_domain
-from smartgw.domains.proofs import (
+from smartgw.features.domains.names import canonical_domain
+from smartgw.features.domains.proofs import (
     PROVEN,
     AliasLook,
     DomainProof,
@@ -16,7 +16,7 @@ from smartgw.domains.proofs import (
     misplaced,
     proof_file,
 )
-from smartgw.domains.public_suffixes import is_public_suffix
+from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
 from tests.support.cases import domains as domain_cases
 from tests.support.paths import REPO

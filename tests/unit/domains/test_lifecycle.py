@@ -1,4 +1,4 @@
-"""The life of claims in any order of events (smartgw/domains/life.py)."""
+"""The life of claims in any order of events (smartgw/features/domains/lifecycle.py)."""
 
 from dataclasses import dataclass, field
 
@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.domains import life
-from smartgw.domains.life import DAY, EXPIRES, ClaimState, Life
-from smartgw.domains.proofs import DomainProof, ProofVerdict
+from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains.lifecycle import DAY, EXPIRES, ClaimState, Life
+from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
 APPS = ("one", "two", "three")
 

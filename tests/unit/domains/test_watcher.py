@@ -6,15 +6,21 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from smartgw.domain_checks.prober import Claim, Seen
-from smartgw.domain_checks.watcher import AT_ONCE, MAX_REQUESTED, DomainWatcher
-from smartgw.domains.life import DAY, HOUR, ClaimState
-from smartgw.domains.proofs import PROVEN, DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.problems.judge import judge
+from smartgw.control.health.root_cause import judge
+from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
+from smartgw.features.domains.prober import Claim, Seen
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFault,
+    ProofFinding,
+    ProofVerdict,
+)
+from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key
+from smartgw.features.domains.service import AT_ONCE, MAX_REQUESTED, DomainWatcher
 from smartgw.state.desired import Stored
-from smartgw.state.domain_records import DomainClaim, DomainProber, domain_key
-from smartgw.state.durable import AUTHORSHIP, Authorship, authorship
-from smartgw.state.records import Record, app_key, key_of, register
+from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
+from smartgw.state.kinds import Record, app_key, key_of, register
 from tests.support.domains.stores import FollowedStore
 from tests.support.reported_errors import GATEWAY
 from tests.support.servers import PATIENCE

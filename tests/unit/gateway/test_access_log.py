@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.problems.requests import RequestBook
+from smartgw.base.telemetry.failed_requests import RequestBook
 from smartgw.proxy.access_log import AccessLog, _Writer
 from smartgw.proxy.log_line import MAX_REMEMBERED, MAX_WRONG_EACH, Entry, Formatter
 from tests.support.access_log import entry

@@ -1,10 +1,10 @@
 """17.24: `/metrics/apps` counts requests by app."""
 
-from smartgw.errors import Reason
-from smartgw.problems.app_counts import MAX_APPS, OTHER, AppCounts
-from smartgw.problems.counts import TrafficCounts
-from smartgw.status import app_families
-from smartgw.telemetry.metrics import render
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.metrics import render
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.health.app_counts import MAX_APPS, OTHER, AppCounts
+from smartgw.control.health.status import app_families
 
 
 def counted(*app_ids: str) -> TrafficCounts:

@@ -5,7 +5,7 @@ import shutil
 import ssl
 from pathlib import Path
 
-from smartgw.config.certificate_files import FollowedCertificates
+from smartgw.features.certificates.data.files import FollowedCertificates
 from smartgw.transport.downstream.certificates import ServerCertificates
 from tests.support.tls import trusting, write_certificate
 

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from smartgw.config.fields import DiscoveryConfig
-from smartgw.config.load import ConfigError, ConfigProblem, Settings, load
+from smartgw.base.settings.core import DiscoveryConfig
+from smartgw.base.settings.load import ConfigError, ConfigProblem, Settings, load
 
 GOOD: dict[str, Any] = {
     "cluster": "eu-1",

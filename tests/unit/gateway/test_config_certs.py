@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.config.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError, load
 from tests.support.tls import write_certificate
 
 BASE = 'cluster = "c"\nbase_domains = ["a.test"]\nhost_networks = ["10.0.0.0/8"]\n'

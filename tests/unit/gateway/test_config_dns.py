@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.config.dns import DnsConfig
-from smartgw.config.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError, load
+from smartgw.features.dns.settings import DnsConfig
 
 BASE = """\
 cluster = "eu"

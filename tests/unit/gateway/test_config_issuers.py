@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.config.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError, load
 
 HEAD = """\
 cluster = "eu-1"

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.admission.store_places import StoreAddress
-from smartgw.config.limits import RatesConfig, StoreConfig
-from smartgw.config.load import ConfigError, load
-from smartgw.wiring import store_places
+from smartgw.base.identity import store_places
+from smartgw.base.settings.limits import RatesConfig, StoreConfig
+from smartgw.base.settings.load import ConfigError, load
+from smartgw.proxy.limits.redis_discovery import StoreAddress
 
 BASE = """\
 cluster = "eu"

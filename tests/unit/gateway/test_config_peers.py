@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.config.load import ConfigError, load
-from smartgw.config.peers import PeersConfig
+from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.peers import PeersConfig
 from smartgw_hosts import keyfile
 
 BASE = """\

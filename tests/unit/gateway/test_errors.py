@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.errors import (
+from smartgw.base.errors import (
     ANSWERS,
     REFUSED_MESSAGE,
     Fault,

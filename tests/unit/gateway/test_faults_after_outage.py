@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from smartgw import app
-from smartgw.problems.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault, ProblemId
 
 
 @pytest.mark.parametrize(

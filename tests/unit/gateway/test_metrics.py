@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from smartgw.problems.histogram import Histogram
-from smartgw.telemetry.metrics import Family, by_label, counter, gauge, render
+from smartgw.base.telemetry.histogram import Histogram
+from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge, render
 
 
 def test_families_have_help_type_and_samples() -> None:

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.problems.catalogue import described
-from smartgw.problems.problem import PartFault, ProblemId
-from smartgw.readiness import FILL_SECONDS, FirstFill, Phase, judge
+from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, judge
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.control.health.texts import described
 from tests.support.reported_errors import GATEWAY
 
 GOOD: dict[str, Any] = {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.trust import Trust
+from smartgw.features.hosts.trust import Trust
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.enrolment_file import POLL_SECONDS
@@ -24,7 +24,7 @@ Told = asyncio.Queue[list[str]]
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Look at the file often; as often as the product does is often enough for 2 s."""
     assert 2 * POLL_SECONDS < 2
-    monkeypatch.setattr("smartgw.trust.POLL_SECONDS", SOON)
+    monkeypatch.setattr("smartgw.features.hosts.trust.POLL_SECONDS", SOON)
 
 
 def text_of(*ids: str) -> str:

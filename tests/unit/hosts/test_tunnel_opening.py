@@ -2,7 +2,8 @@
 
 import pytest
 
-from smartgw.admission.strangers import StrangerLimit
+from smartgw.features.hosts.tokens import JoinString, read_join
+from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import (
     BusMessageRefused,
@@ -19,7 +20,6 @@ from smartgw_hosts.tunnel.opening import (
     read_greeting,
     read_opening,
 )
-from smartgw_hosts.tunnel.tokens import JoinString, read_join
 from smartgw_hosts.tunnel.windows import (
     FIRST_WINDOW,
     GROWN,

@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
+from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageFault, MessageKind
 from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostState
-from smartgw_hosts.tunnel.dialled import TunnelledHosts
 from smartgw_hosts.tunnel.opening import TunnelOpening
 
 KEY = Identity.from_seed(b"7" * 32).public_key

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smartgw.callers.terms import TokenWeights
-from smartgw.calls.cap_limits import (
+from smartgw.features.metering.data.cap_limits import (
     LIFETIME_SECONDS,
     MAX_ENTRIES,
     CapKey,
@@ -13,8 +12,9 @@ from smartgw.calls.cap_limits import (
     KnownLimits,
     fit_limits,
 )
-from smartgw.calls.cap_refusal import ReportedLimits
-from smartgw.calls.plan import CallPlan
+from smartgw.features.metering.data.cap_refusal import ReportedLimits
+from smartgw.features.metering.data.plan import CallPlan
+from smartgw.routing.access_policy import TokenWeights
 
 KEY = CapKey("default", "catalog", b"alice", "gpu", "stable", "llama")
 SMALL = ReportedLimits(context=4_096)

@@ -4,21 +4,21 @@ from typing import Any
 
 import pytest
 
-from smartgw.callers.terms import AppProtocol, read_terms, write_terms
-from smartgw.calls.body_reader import BadCall
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.requested_model import requested_model
-from smartgw.errors import Reason
-from smartgw.models.catalogue import (
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.outcomes import OF_REASON, totals
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.requested_model import requested_model
+from smartgw.routing.access_policy import AppProtocol, read_terms, write_terms
+from smartgw.routing.model_catalogue import (
     Deployment,
     Standing,
     candidates,
     read_catalogue,
     write_catalogue,
 )
-from smartgw.state.records import app_key, decode, encode, register
-from smartgw.telemetry.counters import Counters
-from smartgw.telemetry.outcomes import OF_REASON, totals
+from smartgw.state.kinds import app_key, decode, encode, register
 
 MODELS: dict[str, Any] = {
     "llama-3": [

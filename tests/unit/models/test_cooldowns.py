@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.models import cooldowns
-from smartgw.models.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
+from smartgw.features.metering.data import cooldowns
+from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
 
 KEY = CooldownKey("acme", "m", "gpu", remote=False)
 

@@ -4,15 +4,15 @@ from typing import Any
 
 import pytest
 
-from smartgw.apart.portion import Portion
-from smartgw.callers.terms import read_terms
-from smartgw.routing.forward_tokens import ForwardToken, TokenKind
+from smartgw.features.apps.catalog_bypass import find_bypasses
+from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.remote.scope import Portion
+from smartgw.routing.access_policy import read_terms
+from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.table import AppUpdate, RoutingTable
-from smartgw.rules.document import SomeHosts
-from smartgw.state.catalog_bypass import find_bypasses
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.exposure import keep_internal
-from smartgw.state.records import App, app_key, decode, encode
+from smartgw.state.kinds import App, app_key, decode, encode
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 

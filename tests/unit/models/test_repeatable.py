@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.calls.fallback import is_repeatable
+from smartgw.features.metering.data.fallback import is_repeatable
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.calls.body_reader import BadCall
-from smartgw.calls.held_body import HeldBody
-from smartgw.calls.id_rewriter import IdRewriter
-from smartgw.calls.layouts import RESPONSES
-from smartgw.calls.response_ids import MAX_UPSTREAM_ID, Home, ResponseKeys, parse_id, tag_of
-from smartgw.errors import Reason
-from smartgw.models.catalogue import Catalogue, Deployment
-from smartgw.proxy.stored_responses import deployment_of
+from smartgw.base.errors import Reason
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.id_rewriter import IdRewriter
+from smartgw.features.metering.data.layouts import RESPONSES
+from smartgw.features.metering.data.response_ids import (
+    MAX_UPSTREAM_ID,
+    Home,
+    ResponseKeys,
+    parse_id,
+    tag_of,
+)
+from smartgw.features.metering.data.stored_responses import deployment_of
+from smartgw.routing.model_catalogue import Catalogue, Deployment
 from smartgw_hosts.protocol.identity import decode64, encode64
 
 HOME = Home(tag_of("c1"), tag_of("gpu"), tag_of("stable"), b"h" * 16, "qwen")

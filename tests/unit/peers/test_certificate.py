@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from smartgw.peers.certificate import receiving
+from smartgw.transport.peer_tls import receiving
 from smartgw_hosts.pinned_tls import key_of, sending
 from smartgw_hosts.protocol.identity import Identity
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.clusters import (
+from smartgw.routing.clusters.view import (
     FAULTS,
     ClusterView,
     Directory,

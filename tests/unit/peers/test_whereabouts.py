@@ -3,8 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
-from smartgw.peers.whereabouts import Endpoints, GatewayResolver
-from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.transport.upstream.peer_resolver import Endpoints, GatewayResolver
 from smartgw_hosts.ownership.clusters import ClusterList, parse
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.raw_peer import entry, list_text

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
-from smartgw.plugins.catalogue import PLUGINS, read_plugin
-from smartgw.plugins.passwords import hash_password, matches
-from smartgw.rules.document import RulesRefused
+from smartgw.commands import main as cli
+from smartgw.proxy.plugins.registry import PLUGINS, read_plugin
+from smartgw.proxy.plugins.scrypt import hash_password, matches
+from smartgw.routing.rules.document import RulesRefused
 
 HASH = hash_password(b"secret", bytes(16))
 RIGHT: list[dict[str, Any]] = [

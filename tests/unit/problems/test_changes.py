@@ -1,8 +1,8 @@
 """What gateways tell each other of changes."""
 
-from smartgw.problems.changes import CONTEXT, MAX_CHANGES, ChangeLog, ReportedChange, decode
-from smartgw.problems.report import CONTEXT as REPORT
-from smartgw.problems.report import signed, subject_of
+from smartgw.control.health.changes import CONTEXT, MAX_CHANGES, ChangeLog, ReportedChange, decode
+from smartgw.control.health.heartbeat import CONTEXT as REPORT
+from smartgw.control.health.heartbeat import signed, subject_of
 from tests.support.problems.report import EAST, SUBJECT
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from smartgw.problems.events import EventKind, EventLog
-from smartgw.problems.history import RESOLVED_SECONDS, ProblemHistory
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import MAX_PROBLEMS, PartFault, ProblemId, Subject, SubjectKind
-from smartgw.problems.rising import Rising
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, ProblemId, Subject, SubjectKind
+from smartgw.control.health.events import EventKind, EventLog
+from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory
+from smartgw.control.health.rising import Rising
+from smartgw.control.health.root_cause import judge
 from tests.support.problems.samples import BUS, DOWN, LIMITED, SHOP, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 

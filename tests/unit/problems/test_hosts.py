@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.problems.counts import TrafficCounts
-from smartgw.problems.events import EventLog
-from smartgw.problems.hosts import RESTART_SECONDS, STEP, HostWatch
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import PartFault
-from smartgw.problems.traffic import TrafficWatch
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.health.events import EventLog
+from smartgw.control.health.root_cause import judge
+from smartgw.control.health.traffic import TrafficWatch
+from smartgw.features.hosts.problems import RESTART_SECONDS, STEP, HostWatch
 from smartgw_hosts.registry.records import HostState
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY

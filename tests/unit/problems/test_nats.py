@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.problems.nats import (
+from smartgw.control.health.nats import (
     BucketStatus,
     Observation,
     evaluate_servers,

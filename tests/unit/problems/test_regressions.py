@@ -2,23 +2,23 @@
 
 import pytest
 
-from smartgw.callers.terms import read_terms
-from smartgw.changes.effects import app_change
-from smartgw.errors import ANSWERS, Reason
-from smartgw.problems.counts import TrafficCounts, section_bit
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import Problem
-from smartgw.problems.regressions import (
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.problem import Problem
+from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
+from smartgw.control.health.effects import app_change
+from smartgw.control.health.regressions import (
     ONSET_SECONDS,
     WATCH_SECONDS,
     AppChange,
     RegressionWatch,
 )
-from smartgw.problems.requests import WrongRequest
-from smartgw.problems.traffic import TrafficWatch
+from smartgw.control.health.root_cause import judge
+from smartgw.control.health.traffic import TrafficWatch
+from smartgw.features.apps.rule_records import PLATFORM, rules_key
+from smartgw.routing.access_policy import read_terms
 from smartgw.state.desired import Desired
-from smartgw.state.records import App, app_key
-from smartgw.state.rule_records import PLATFORM, rules_key
+from smartgw.state.kinds import App, app_key
 from tests.support.reported_errors import GATEWAY
 
 SCAN = [f"/probe-{number}" for number in range(30)]

@@ -4,13 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.api.observed import problem_json
-from smartgw.cli.status import present_problems
-from smartgw.problems.catalogue import described
-from smartgw.problems.history import Course
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import Severity
-from smartgw.problems.report import (
+from smartgw.base.telemetry.problem import Severity
+from smartgw.commands.status import present_problems
+from smartgw.control.health.api import problem_json
+from smartgw.control.health.heartbeat import (
     MAX_BYTES,
     MISSING,
     SILENT,
@@ -22,6 +19,9 @@ from smartgw.problems.report import (
     merged,
     subject_of,
 )
+from smartgw.control.health.history import Course
+from smartgw.control.health.root_cause import judge
+from smartgw.control.health.texts import described
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
 from tests.support.problems.samples import BUS, DOWN, SLOW, STATE

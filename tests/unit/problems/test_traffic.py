@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from smartgw.problems import traffic_history
-from smartgw.problems.counts import MAX_KEYS, TrafficCounts, median_ms
-from smartgw.problems.judge import judge
-from smartgw.problems.problem import Problem
-from smartgw.problems.traffic import STEP, STEPS, TrafficWatch
+from smartgw.base.telemetry.problem import Problem
+from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, median_ms
+from smartgw.control.health import traffic_history
+from smartgw.control.health.root_cause import judge
+from smartgw.control.health.traffic import STEP, STEPS, TrafficWatch
 from tests.support.reported_errors import GATEWAY
 
 

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from smartgw.processes.channel import HIGH_WATER, MOST_WAITING, Channel
-from smartgw.processes.messages import Message
-from smartgw.processes.worker import Worker
+from smartgw.proxy.worker.channel import HIGH_WATER, MOST_WAITING, Channel
+from smartgw.proxy.worker.main import Worker
+from smartgw.proxy.worker.messages import Message
 from tests.support.servers import PATIENCE
 
 PART = {"type": "apps", "add": ["x" * 16_000]}

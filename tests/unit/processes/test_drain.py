@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.config.processes import ProcessesConfig
-from smartgw.processes.drain import Drain, DrainStep
-from smartgw.readiness import Phase
+from smartgw.base.readiness import Phase
+from smartgw.base.settings.processes import ProcessesConfig
+from smartgw.proxy.worker.drain import Drain, DrainStep
 
 USUAL = ProcessesConfig()
 

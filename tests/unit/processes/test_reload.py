@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.processes.reload import merge
+from smartgw.base.settings.load import Settings
+from smartgw.control.workers.reload import merge
 
 
 def settings(**changes: Any) -> Settings:

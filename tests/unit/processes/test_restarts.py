@@ -1,6 +1,6 @@
 """When a worker is replaced, and when it counts as stuck."""
 
-from smartgw.processes.worker_slot import (
+from smartgw.control.workers.slot import (
     MOST_SECONDS,
     SILENT_TICKS,
     STARTING_TICKS,

@@ -2,8 +2,8 @@
 
 import pickle
 
-from smartgw.errors import Reason
-from smartgw.telemetry.counters import NAMES, Counters, add, exported
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.counters import NAMES, Counters, add, exported
 
 
 def counted(requests: int) -> Counters:

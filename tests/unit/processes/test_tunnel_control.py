@@ -9,15 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.admission.verified_hosts import HostClaim
-from smartgw.callers.terms import AppTerms, read_terms
-from smartgw.config.fields import Settings
-from smartgw.problems.report import GatewayReport
-from smartgw.processes import tunnel_control
-from smartgw.processes.joining import app_url
-from smartgw.processes.tunnel_control import HostTunnels
-from smartgw.processes.verifier import HostVerifier
-from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.base.identity import pool_settings
+from smartgw.base.settings.core import Settings
+from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
+from smartgw.features.tunnels import service as tunnel_control
+from smartgw.features.tunnels.admission import OpeningNonce
+from smartgw.features.tunnels.joining import app_url
+from smartgw.features.tunnels.service import HostTunnels
+from smartgw.features.tunnels.verified_hosts import HostClaim
+from smartgw.features.tunnels.verifier import HostVerifier
+from smartgw.routing.access_policy import AppTerms, read_terms
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
     AdmittedTunnel,
     AskedOpening,
@@ -26,17 +30,13 @@ from smartgw.routing.tunnels import (
     TunnelEnd,
     TunnelPlace,
 )
-from smartgw.state.records import App, register
-from smartgw.state.state import DiscoveryState
-from smartgw.wiring import pool_settings
+from smartgw.state.kinds import App, register
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tunnel.judge import OpeningNonce
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening, read_opening
-from smartgw_hosts.tunnel.tokens import EnrolmentToken, digest_of
 from tests.support.api.stores import MemoryStore
 from tests.support.gateway import identity_of
 from tests.support.state_stores import until
@@ -349,7 +349,7 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """13.4: a host that has never reported its keys may be locked out by the next step."""
-    monkeypatch.setattr("smartgw.processes.tunnel_control.START_SECONDS", 0.0)
+    monkeypatch.setattr("smartgw.features.tunnels.service.START_SECONDS", 0.0)
     old, new = (identity_of(name).public_key for name in ("old", "new"))
     gateway = Gateway(tmp_path, "first-use")
     gateway.tunnels.own_key = old

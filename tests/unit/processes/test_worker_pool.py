@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.config.load import Settings
-from smartgw.processes.drain import DrainStep
-from smartgw.processes.worker_pool import WorkerPool
+from smartgw.base.settings.load import Settings
+from smartgw.control.workers.pool import WorkerPool
+from smartgw.proxy.worker.drain import DrainStep
 from tests.support.servers import PATIENCE
 
 if TYPE_CHECKING:
-    from smartgw.processes.tunnel_control import HostTunnels
-    from smartgw.proxy.app_tokens import IssuerSource
+    from smartgw.features.tunnels.service import HostTunnels
+    from smartgw.proxy.auth.token_cache import IssuerSource
     from smartgw.routing.tunnels import AskedOpening
 
 SETTINGS = {

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from smartgw.admission.limit_fields import LimitFields, LimitPolicy
-from smartgw.config.load import Settings
-from smartgw.errors import ANSWERS, Reason
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.proxy import Proxy
-from smartgw.routing.clusters import ClusterView, Mode
+from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.rules.routed import PluginResponse, Routed
-from smartgw.telemetry.counters import Counters
 from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, no_request
 from smartgw.transport.headers import peer_response_names
+from smartgw.transport.limit_headers import LimitFields, LimitPolicy
 from smartgw.transport.timeouts import Deadlines
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import Bounds, parse_response

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import NEVER, Deadlines, TimedDownstream
 

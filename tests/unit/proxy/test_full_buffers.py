@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.config.fields import DeadlinesConfig
+from smartgw.base.settings.core import DeadlinesConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
 from smartgw.transport.upgrade import Relay

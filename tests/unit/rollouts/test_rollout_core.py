@@ -6,16 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.errors import Reason
-from smartgw.problems.counts import TrafficCounts
-from smartgw.problems.report import GatewayReport, ReportedRollout
-from smartgw.problems.traffic_history import TrafficHistory
-from smartgw.rollouts.core.machine import ACTS, ActRefused, RolloutMachine, planned
-from smartgw.rollouts.core.strategy import Strategy
-from smartgw.rollouts.core.traffic import MISROUTED
-from smartgw.rollouts.hearing import Hearing
-from smartgw.rollouts.rollout import Rollout
-from smartgw.state.records import decode, encode, key_of
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
+from smartgw.control.health.traffic_history import TrafficHistory
+from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.rollout import Rollout
+from smartgw.features.rollouts.strategy import Strategy
+from smartgw.features.rollouts.traffic import MISROUTED
+from smartgw.state.kinds import decode, encode, key_of
 from tests.support.cases.rollouts import ANSWERS, callers, happen, rollouts
 from tests.support.paths import DATA_DIR
 

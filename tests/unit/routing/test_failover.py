@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.clusters import ClusterView, Mode
-from smartgw.routing.failover import (
+from smartgw.routing.clusters.failover import (
     OWNERLESS_WRITE,
     READ,
     WRITE,
@@ -22,6 +21,7 @@ from smartgw.routing.failover import (
     RetryPlan,
     owner_elsewhere,
 )
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterState, Gateway
 
 TOTAL = 30.0

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.errors import ANSWERS, Reason
-from smartgw.routing.forward_status import NOTHING, ForwardStatus, line, parse
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.routing.clusters.forward_status import NOTHING, ForwardStatus, line, parse
 
 _NAME = b"x-smartgw-answer: "
 

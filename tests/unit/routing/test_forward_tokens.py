@@ -10,8 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.callers.consumer import Consumer, ConsumerKind
-from smartgw.routing.forward_tokens import (
+from smartgw.routing.clusters.forward_tokens import (
     MAX_AGE_MS,
     MAX_COUNTER,
     MAX_REMAINING_MS,
@@ -24,7 +23,8 @@ from smartgw.routing.forward_tokens import (
     pair_key,
     verify,
 )
-from smartgw.rules.document import SomeHosts
+from smartgw.routing.consumer import Consumer, ConsumerKind
+from smartgw.routing.rules.document import SomeHosts
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import DATA_DIR
 from tests.support.raw_peer import altered, said, sign

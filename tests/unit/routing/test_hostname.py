@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.hostname import hostname_of
+from smartgw.base.hostname import hostname_of
 
 
 @pytest.mark.parametrize(

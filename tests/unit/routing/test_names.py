@@ -1,4 +1,4 @@
-"""Hostnames and origins in their registered form (smartgw/routing/names.py)."""
+"""Hostnames and origins in their registered form (smartgw/base/hostnames.py)."""
 
 from itertools import product
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.names import (
+from smartgw.base.hostnames import (
     are_hostnames,
     canonical_hostname,
     canonical_label,

@@ -1,9 +1,9 @@
-"""A large mapping that never changes (smartgw/routing/persistent_map.py)."""
+"""A large mapping that never changes (smartgw/base/persistent_map.py)."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.persistent_map import PersistentMap
+from smartgw.base.persistent_map import PersistentMap
 
 CHANGES = st.lists(
     st.lists(st.tuples(st.integers(0, 30), st.one_of(st.none(), st.integers()))), max_size=8

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.callers.terms import AppTerms
+from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
+from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from smartgw.routing.table import STEP, AppUpdate, HostUpdate, RoutingTable
-from smartgw.rules.document import SomeHosts
 from smartgw_hosts.protocol.identity import Identity
 
 BASES = ("smart-app.example", "apps.test")

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.shadows import hidden_routes
 from smartgw.proxy.app_rules import read
-from smartgw.rules.document import RulesRefused
-from smartgw.rules.shadows import hidden_routes
-from smartgw.rules.table import FoundRoute, RouteTable
-from smartgw.rules.weights import upstreams_of
+from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.table import FoundRoute, RouteTable
+from smartgw.routing.rules.weights import upstreams_of
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "routes"

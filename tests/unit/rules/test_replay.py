@@ -6,11 +6,11 @@ from typing import Any
 
 from hypothesis import given
 
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
+from smartgw.features.apps.replay import outcomes, past_outcome
 from smartgw.proxy.app_rules import read
-from smartgw.rules.document import RulesRefused
-from smartgw.rules.replay import outcomes, past_outcome
-from smartgw.rules.table import FoundRoute, RouteTable
+from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.table import FoundRoute, RouteTable
 from tests.support.rule_strategies import REQUESTS, ROUTES
 
 

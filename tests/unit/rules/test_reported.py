@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.app_rules import read
-from smartgw.rules.table import FoundRoute, RouteTable
+from smartgw.routing.rules.table import FoundRoute, RouteTable
 
 NAMES = ["one.test", "one.example", "old.one.test", "old.one.example"]
 REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {

@@ -14,14 +14,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.errors import Reason
+from smartgw.base.errors import Reason
 from smartgw.proxy import app_rules
 from smartgw.proxy.app_rules import read
 from smartgw.routing.policy import AppPolicy
+from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.paths import decoded
+from smartgw.routing.rules.table import FoundRoute, Missing, RouteTable
 from smartgw.routing.table import AppUpdate
-from smartgw.rules.document import RulesRefused
-from smartgw.rules.paths import decoded
-from smartgw.rules.table import FoundRoute, Missing, RouteTable
 from tests.e2e.drills import lax_paths
 from tests.support.rule_strategies import REQUESTS, ROUTES
 

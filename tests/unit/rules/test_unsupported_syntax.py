@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from smartgw import cli
+from smartgw.base.source_lines import SourceLines
+from smartgw.commands import main as cli
+from smartgw.features.apps.shadows import advice_on
 from smartgw.proxy.app_rules import read, ruled
 from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate
-from smartgw.rules.document import RulesRefused
-from smartgw.rules.shadows import advice_on
-from smartgw.rules.table import RouteTable
-from smartgw.source_lines import SourceLines
 
 
 def plugin(name: str, **settings: object) -> dict[str, Any]:

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.bundles.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
-from smartgw.bundles.signed import FileFault, SnapshotRefused
-from smartgw.state import last_desired
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.last_desired import EARLIER, LastDesired, bundle_of, read
-from smartgw.state.records import VERSION, Record, app_key, encode, key_of, register
+from smartgw.state.disk import cache as last_desired
+from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
+from smartgw.state.disk.cache import EARLIER, LastDesired, bundle_of, read
+from smartgw.state.disk.signed import FileFault, SnapshotRefused
+from smartgw.state.kinds import VERSION, Record, app_key, encode, key_of, register
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import DATA_DIR

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.state.desired import Desired, Draft, FullSync, KeyValueEntry, Skipped, StateDifference
-from smartgw.state.records import (
+from smartgw.state.kinds import (
     VERSION,
     App,
     Record,

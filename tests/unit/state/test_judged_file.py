@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.changes.judged_file import JudgedFile
-from smartgw.changes.refusals import JudgedChange
+from smartgw.control.sync.nack_file import JudgedFile
+from smartgw.control.sync.nacks import JudgedChange
 from smartgw_hosts import keyfile
 from tests.support.gateway import seed_file
 

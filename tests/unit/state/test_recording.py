@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.state import recording
-from smartgw.state.recording import Recording
+from smartgw.features.hosts import recording
+from smartgw.features.hosts.recording import Recording
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import MessageKind

@@ -1,4 +1,4 @@
-"""Records and their form in the store (smartgw/state/records.py)."""
+"""Records and their form in the store (smartgw/state/kinds.py)."""
 
 import json
 
@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.base.reserved_names import default_label
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.routing.reserved import default_label
-from smartgw.state.records import (
+from smartgw.state.kinds import (
     VERSION,
     App,
     Unreadable,

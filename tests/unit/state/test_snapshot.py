@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.bundles.signed import FileFault, SnapshotRefused
-from smartgw.state import last_good
-from smartgw.state.last_good import Contents, decode, encode, encode_host
+from smartgw.features.hosts import cache_file as last_good
+from smartgw.features.hosts.cache_file import Contents, decode, encode, encode_host
+from smartgw.state.disk.signed import FileFault, SnapshotRefused
 from smartgw_hosts.protocol.messages import TEXT_BYTES
 from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of

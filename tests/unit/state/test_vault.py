@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.config.load import Settings
-from smartgw.state.vault import Locked, Vault, make_vault
+from smartgw.base.settings.load import Settings
+from smartgw.base.vault import Locked, Vault, make_vault
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import seed_file
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.records import encode, key_of, register
+from smartgw.state.kinds import encode, key_of, register
 from smartgw.state.view import GATHER, StateCache
 from tests.e2e.drills.fast_clock import FastClock
 

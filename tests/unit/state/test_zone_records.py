@@ -1,4 +1,4 @@
-"""The forms of a zone in the store (smartgw/state/zone_records.py)."""
+"""The forms of a zone in the store (smartgw/features/dns/records.py)."""
 
 import json
 from typing import Any
@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
-from smartgw.state.records import MAX_BYTES, VERSION, Unreadable, decode, encode, key_of
-from smartgw.state.zone_records import (
+from smartgw.features.dns.records import (
     MOST_CONTENT,
     ZoneHead,
     ZonePart,
@@ -17,6 +15,8 @@ from smartgw.state.zone_records import (
     origin_of_key,
     part_name,
 )
+from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
+from smartgw.state.kinds import MAX_BYTES, VERSION, Unreadable, decode, encode, key_of
 from smartgw_dns.zones.zone_storage import MOST_PLACES
 from tests.support.dns.zones import wire
 

@@ -7,19 +7,19 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from smartgw import descriptors
-from smartgw.api import keys
-from smartgw.api.answers import ApiError
-from smartgw.api.domains import PUT_DOMAIN
-from smartgw.api.operations import AccessGuard, Operation
-from smartgw.api.records import first_rows
-from smartgw.api.tenants.bundles import POLL
-from smartgw.callers.keys import ApiKey
-from smartgw.callers.rights import ServiceRights
-from smartgw.callers.tokens import Caller, Role
+from smartgw.base.os import descriptors
+from smartgw.base.rights import ServiceRights
+from smartgw.control.api.operations import AccessGuard, Operation
+from smartgw.control.api.resources import first_rows
+from smartgw.control.api.responses import ApiError
+from smartgw.features.domains.api import PUT_DOMAIN
+from smartgw.features.keys import api as keys
+from smartgw.features.remote.api.bundles import POLL
+from smartgw.features.tenants.records import GatewayApart, Tenant
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired
-from smartgw.state.records import Record, key_of, register
-from smartgw.tenants.records import GatewayApart, Tenant
+from smartgw.state.kinds import Record, key_of, register
 
 SESSION = Caller(Role.SESSION, "login", "anna", "anna")
 ACME = Caller(Role.SERVICE, "ci", "ci", "ci", rights=ServiceRights(frozenset({"acme"})))

@@ -10,24 +10,24 @@ from typing import Any
 
 import pytest
 
-from smartgw import descriptors
-from smartgw.api.answers import ApiError
-from smartgw.api.tenant_admission import TenantAdmission
-from smartgw.callers.keys import ApiKey
-from smartgw.callers.rights import UNBOUNDED, ServiceRights
-from smartgw.domains.life import ClaimState
+from smartgw.base.os import descriptors
+from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.vault import Vault
+from smartgw.control.api.responses import ApiError
+from smartgw.control.api.tenant_admission import TenantAdmission
+from smartgw.features.apps.rule_records import RulesHead
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.tenants import usage
+from smartgw.features.tenants.entitlements import Entitlements, QuotaExceeded
+from smartgw.features.tenants.quotas import Quota
+from smartgw.features.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.features.tenants.usage import Ledger
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
-from smartgw.state.domain_records import DomainClaim
-from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused
-from smartgw.state.records import Record, decode, encode, key_of, register
-from smartgw.state.rule_records import RulesHead
+from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
+from smartgw.state.kinds import Record, decode, encode, key_of, register
 from smartgw.state.tenant_queue import TenantQueue
-from smartgw.state.tenants import usage
-from smartgw.state.tenants.entitlements import Entitlements, QuotaExceeded
-from smartgw.state.tenants.usage import Ledger
-from smartgw.state.vault import Vault
-from smartgw.tenants.quotas import Quota
-from smartgw.tenants.records import GatewayApart, Secret, Tenant
 from smartgw_hosts.protocol.identity import Identity
 
 ACME = ServiceRights(frozenset({"acme"}))

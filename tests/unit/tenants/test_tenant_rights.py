@@ -8,27 +8,27 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.api.answers import ApiError
-from smartgw.api.changes.document import ChangeDocument
-from smartgw.api.changes.rights import authorise, sees_past
-from smartgw.api.operations import Call
-from smartgw.api.rights import allow, tenant_named
-from smartgw.api.tenants.self_service import SelfService
-from smartgw.callers.keys import ApiKey
-from smartgw.callers.rights import UNBOUNDED, Right, ServiceRights
-from smartgw.callers.terms import read_terms
-from smartgw.callers.tokens import Caller, Role
-from smartgw.changes.history import PastRecord
-from smartgw.domains.life import ClaimState
+from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.control.api.operations import Call
+from smartgw.control.api.responses import ApiError
+from smartgw.control.api.rights import allow, tenant_named
+from smartgw.features.apps.rule_records import PLATFORM, RulesHead, rules_key
+from smartgw.features.changes.api.document import ChangeDocument
+from smartgw.features.changes.api.rights import authorise, sees_past
+from smartgw.features.changes.history import PastRecord
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import DomainClaim, domain_key
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.tenants.api.self_service import SelfService
+from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.ownership import note_tenants, tenants_of
+from smartgw.features.tenants.records import Secret, Tenant, tenant_key
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.auth.jwt import Caller, Role
+from smartgw.routing.access_policy import read_terms
 from smartgw.state.desired import Desired
-from smartgw.state.domain_records import DomainClaim, domain_key
-from smartgw.state.durable import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
-from smartgw.state.records import App, app_key, register
-from smartgw.state.rule_records import PLATFORM, RulesHead, rules_key
-from smartgw.state.tenants.entitlements import Entitlements
-from smartgw.state.tenants.ownership import note_tenants, tenants_of
-from smartgw.tenants.records import Secret, Tenant, tenant_key
-from smartgw_hosts.tunnel.tokens import EnrolmentToken
+from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.kinds import App, app_key, register
 
 Change = dict[str, Any]
 OK = "ok"

@@ -2,12 +2,12 @@
 
 import pytest
 
-from smartgw.problems.counts import MAX_KEYS, OTHER, TrafficCounts
-from smartgw.processes.messages import Frames, encode
+from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.features.metering import usage as book
+from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import count, entry_of
-from smartgw.usage import book
-from smartgw.usage.book import UsageBook, UsageKey
+from smartgw.proxy.worker.messages import Frames, encode
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
 

@@ -1,1 +1,0 @@
-"""Gateways apart, which get their part of the state as bundles."""

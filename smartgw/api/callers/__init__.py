@@ -1,1 +1,0 @@
-"""Authenticates the callers of the API."""

@@ -1,1 +1,0 @@
-"""The parts of the API's models that are used in several places."""

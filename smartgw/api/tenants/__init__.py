@@ -1,1 +1,0 @@
-"""The API for tenants, their secrets and their gateways."""

@@ -1,0 +1,1 @@
+"""Code that any layer may import: errors, settings, telemetry and OS helpers."""

@@ -1,0 +1,1 @@
+"""Describes the installed build, and compiles the data path."""

@@ -1,0 +1,211 @@
+"""Compiles the modules that `native.py` lists, for `smartgw compile` and for wheels.
+
+The same source and tools give the same bytes, in whichever folder they lie. CC, CPPFLAGS, CFLAGS
+and LDFLAGS apply as in make.
+"""
+
+import json
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+
+from smartgw.base.build import native
+from smartgw.base.os.scratch import ScratchFolder
+
+_TRANSLATE = """
+import gc, json, sys
+
+gc.disable()  # it finds little, and takes a tenth of the time
+from mypyc.build import mypycify
+
+name, *files = sys.argv[1:]
+library, *stubs = mypycify(["--config-file=mypy.ini", *files], opt_level="1", debug_level="0",
+                           group_name=name, multi_file=True)
+options = [*library.extra_compile_args, *(f"-I{folder}" for folder in library.include_dirs)]
+with open("made.json", "w") as made:
+    json.dump([options, library.sources, {stub.name: stub.sources[0] for stub in stubs}], made)
+"""
+"""Writes a C file for each module, and a stub that imports it. `made.json` lists them. With -O1 the
+code is as fast as with -O2, and made in three quarters of the time. -Og costs a request 4 %."""
+_OPTIONS = ("-fvisibility=hidden", "-fno-plt", "-w")
+"""With the first two, calls between modules bypass the dynamic linker's tables."""
+_GLUE = re.compile(
+    r"^ *(?=(char CPyDef_\w+___top_level__|PyObject \*(CPyPy_|CPyDef_\w+_gen_)\w+)\(.*\{$"
+    r"|(int CPyExec_\w+|\w+_([gs]et_\w+|gen_\w+|traverse|vtable_setup))\(.*\)$)",
+    re.MULTILINE,
+)
+"""Functions that run at an import, for callers in Python, or in a coroutine. Not to optimise them
+saves a fifth of the time."""
+_UNIT = 600_000
+"""Bytes of C for one run of the compiler. Its start takes time, and more bytes take memory."""
+_IDLE_PASSES = (
+    *("cprop-registers", "dse", "forward-propagate", "if-conversion", "if-conversion2"),
+    *("ipa-modref", "ipa-pure-const", "ipa-reference", "move-loop-invariants", "tree-bit-ccp"),
+    *("tree-dse", "tree-loop-optimize", "tree-pta", "tree-reassoc", "tree-sink", "tree-slsr"),
+    *("shrink-wrap", "ssa-backprop", "ssa-phiopt", "tree-ccp", "tree-copy-prop", "tree-fre"),
+)
+"""These take a sixth of gcc's time, and find almost nothing in code that only calls CPython.
+`thread-jumps` is not among them: without it a request takes a hundredth more."""
+
+_MYPY = """\
+[mypy]
+explicit_package_bases = True
+mypy_path = $MYPY_CONFIG_FILE_DIR
+ignore_missing_imports = True
+no_site_packages = True
+cache_dir = /dev/null
+"""
+"""Libraries are not analysed. That saves time, and the code is the same whatever is installed."""
+
+
+class CompileError(Exception):
+    """A tool is missing or has failed. The message is for the user."""
+
+
+def missing() -> str | None:
+    """Return what the system lacks for compiling, and the remedy."""
+    if sys.platform != "linux":
+        return "only Linux is supported"
+    for variable in ("CC", "CPPFLAGS", "CFLAGS", "LDFLAGS"):
+        try:
+            _given(variable)
+        except ValueError as error:
+            return f"{variable} cannot be read ({error}); quote it as for a shell"
+    if shutil.which(_cc()[0]) is None:
+        return "no C compiler is there; on Debian and Ubuntu: apt-get install -y gcc"
+    header = Path(sysconfig.get_path("include")) / "Python.h"
+    if not header.exists():
+        return f"{header} is missing; on Debian and Ubuntu: apt-get install -y python3-dev"
+    return None
+
+
+def versions() -> dict[str, str]:
+    """Return the version of each tool that shapes the compiled code."""
+    cc = subprocess.check_output([*_cc(), "-dumpfullversion", "-dumpversion"], text=True)
+    return {
+        Path(_cc()[0]).name: cc.strip(),
+        "mypy": version("mypy"),
+        "python": platform.python_version(),
+    }
+
+
+def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> None:
+    """Compile into the new folder `out`, and `show` the progress. Raises CompileError."""
+    if lack := missing():
+        raise CompileError(lack)
+    if not (find_spec("mypyc") and find_spec("setuptools")):
+        raise CompileError("mypy or setuptools is missing; run: pip install mypy setuptools")
+    with ScratchFolder() as scratch:
+        work = scratch.path
+        _run([sys.executable, "-c", _TRANSLATE, native.LIBRARY, *_copy_source(work)], work)
+        options, sources, stubs = json.loads((work / "made.json").read_text())
+        cc = [*_cc(), *_python_options(), *options, "-pipe", *_OPTIONS, *_skipped_passes()]
+        # Each unit begins with this header, which took a quarter of gcc's time.
+        header = f"build/__native_{native.LIBRARY}.h"
+        internal = f"build/__native_internal_{native.LIBRARY}.h"
+        _run([*cc, "-c", internal, "-o", f"{header}.gch"], work)
+        cc += ["-include", header]
+        out.mkdir(parents=True)
+        units = _write_units(work, sources)
+        jobs = [[*cc, "-c", f"{unit}.c"] for unit in units]
+        for library, source in _write_stubs(work, stubs).items():
+            jobs.append([*cc, source, *_link_options(out / library)])
+        _run_all(jobs, work, show)
+        objects = [f"{unit}.o" for unit in units]
+        _run([*_cc(), *_given("CFLAGS"), *objects, *_link_options(out / native.CODE_FILE)], work)
+
+
+def _write_units(work: Path, sources: Iterable[str]) -> list[str]:
+    """Join C files into units of about `_UNIT` bytes. Return their names without `.c`."""
+    units = [""]
+    for source in sources:
+        text = _GLUE.sub('__attribute__((optimize("O0"))) ', (work / source).read_text())
+        if units[-1] and len(units[-1]) + len(text) > _UNIT:
+            units.append("")
+        units[-1] += text
+    names = [f"unit{number}" for number in range(len(units))]
+    for name, unit in zip(names, units, strict=True):
+        (work / f"{name}.c").write_text(unit)
+    return names
+
+
+def _write_stubs(work: Path, stubs: dict[str, str]) -> dict[str, str]:
+    """Join the stubs of modules. Return the C file of each library that `native.py` expects."""
+    joined: dict[str, str] = {}
+    for number, (module, source) in enumerate(stubs.items()):
+        library = native.stub_file(module)
+        joined[library] = f"{library}.c"
+        # Each has a function of this name, for Windows.
+        text = (work / source).read_text().replace("PyInit___init__", f"unused{number}")
+        with (work / joined[library]).open("a") as file:
+            file.write(text)
+    return joined
+
+
+def _run_all(jobs: Sequence[list[str]], work: Path, show: Callable[[str], None]) -> None:
+    """Run commands on all cores. Raises CompileError."""
+    pool = ThreadPoolExecutor(len(os.sched_getaffinity(0)))
+    try:
+        for done, _ in enumerate(pool.map(lambda job: _run(job, work), jobs), 1):
+            show(f"{done} of {len(jobs)} files")
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _run(command: list[str], work: Path) -> None:
+    # mypyc writes some code in the order of sets.
+    env = os.environ | {"PYTHONHASHSEED": "0"}
+    ran = subprocess.run(command, cwd=work, env=env, capture_output=True, text=True, check=False)
+    if ran.returncode:
+        raise CompileError("the compiler refused:\n" + (ran.stdout + ran.stderr)[-4000:])
+
+
+def _python_options() -> list[str]:
+    """Return what the compiler needs for an extension of this Python."""
+    options = shlex.split(" ".join(sysconfig.get_config_vars("CFLAGS", "CCSHARED")))
+    headers = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
+    return [*options, *_given("CPPFLAGS"), *_given("CFLAGS"), *headers]
+
+
+def _link_options(library: Path) -> list[str]:
+    # Python's own options would have the library search the folders of this machine.
+    return ["-shared", *_given("LDFLAGS"), "-o", str(library.absolute())]
+
+
+def _given(variable: str) -> list[str]:
+    """Return the words of an environment variable."""
+    return shlex.split(os.environ.get(variable, ""))
+
+
+def _cc() -> list[str]:
+    return _given("CC") or sysconfig.get_config_var("CC").split()[:1]
+
+
+def _skipped_passes() -> list[str]:
+    """Return the options that skip `_IDLE_PASSES`, none if the compiler does not know them."""
+    options = [f"-fno-{name}" for name in _IDLE_PASSES]
+    tried = subprocess.run(
+        [*_cc(), *options, "-Werror", "-E", "-xc", os.devnull], capture_output=True, check=False
+    )
+    return [] if tried.returncode else options
+
+
+def _copy_source(work: Path) -> list[str]:
+    """Return the files to compile. They are copies, for mypy skips installed packages."""
+    sources = native.sources()
+    for package in {path.parents[module.count(".") - 1] for module, path in sources.items()}:
+        shutil.copytree(
+            package, work / package.name, ignore=shutil.ignore_patterns("__pycache__", "*.so")
+        )
+    (work / "mypy.ini").write_text(_MYPY)
+    return [str(Path(*module.split(".")).with_suffix(".py")) for module in sources]

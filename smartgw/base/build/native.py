@@ -1,0 +1,211 @@
+"""Lists the modules that mypyc compiles, and loads the result.
+
+A compiled module is used only if it matches the present source. Otherwise Python runs the source,
+which is slower. Wheels bring the compiled modules, and `smartgw compile` creates them.
+"""
+
+import hashlib
+import importlib.util
+import os
+import sys
+import sysconfig
+from collections.abc import Sequence
+from importlib.abc import MetaPathFinder
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
+from pathlib import Path
+from types import ModuleType
+
+MODULES = (
+    "smartgw_hosts.bus.queue",
+    "smartgw_hosts.registry.health_checks",
+    "smartgw_hosts.http.chunked",
+    "smartgw_hosts.protocol.enrolment",
+    "smartgw_hosts.http.field_faults",
+    "smartgw_hosts.http.syntax",
+    "smartgw_hosts.registry.grants",
+    "smartgw_hosts.registry.host",
+    "smartgw_hosts.http.heads",
+    "smartgw_hosts.registry.leases",
+    "smartgw_hosts.registry.pool",
+    "smartgw_hosts.registry.records",
+    "smartgw_hosts.registry.clock",
+    "smartgw_hosts.http.start_line",
+    "smartgw_hosts.registry.event_log",
+    "smartgw_hosts.registry.timers",
+    "smartgw_hosts.protocol.messages",
+    "smartgw_hosts.tunnel.connection",
+    "smartgw_hosts.tunnel.http2_app",
+    "smartgw_hosts.tunnel.windows",
+    "smartgw.proxy.limits.bucket",
+    "smartgw.proxy.limits.budgets",
+    "smartgw.transport.limit_headers",
+    "smartgw.proxy.limits.meter",
+    "smartgw.base.fair_share",
+    "smartgw.proxy.limits.table",
+    "smartgw.proxy.limits.window",
+    "smartgw.features.metering.data.body_reader",
+    "smartgw.features.metering.data.call",
+    "smartgw.features.metering.data.caller_budgets",
+    "smartgw.features.metering.data.event_stream",
+    "smartgw.features.metering.data.held_body",
+    "smartgw.features.metering.data.layouts",
+    "smartgw.features.metering.data.member_reader",
+    "smartgw.features.metering.data.output_counter",
+    "smartgw.features.metering.data.usage",
+    "smartgw.transport.upstream.peer_pool",
+    "smartgw.transport.upstream.peer_handshake",
+    "smartgw.base.telemetry.traffic_counts",
+    "smartgw.proxy.log_line",
+    "smartgw.proxy.load_balancer",
+    "smartgw.transport.client_address",
+    "smartgw.base.telemetry.counters",
+    "smartgw.base.telemetry.histogram",
+    "smartgw.transport.downstream.http1_server",
+    "smartgw.transport.downstream.listener",
+    "smartgw.transport.http2_fields",
+    "smartgw.transport.http2_frames",
+    "smartgw_hosts.http.http2_roles",
+    "smartgw_hosts.http.http2_session",
+    "smartgw.transport.upstream.http2_client",
+    "smartgw.transport.upstream.http2_pool",
+    "smartgw.transport.upstream.tunnel_client",
+    "smartgw.transport.upstream.tunnel_pool",
+    "smartgw.transport.upstream.url_pool",
+    "smartgw.transport.downstream.http2_server",
+    "smartgw.transport.downstream.https",
+    "smartgw.transport.downstream.tls_server",
+    "smartgw.transport.tls",
+    "smartgw.transport.upstream.tls_client",
+    "smartgw.proxy.https",
+    "smartgw.transport.exchange",
+    "smartgw.transport.forwarded",
+    "smartgw.routing.consumer",
+    "smartgw.routing.credentials",
+    "smartgw.routing.access_policy",
+    "smartgw.proxy.auth.token_cache",
+    "smartgw.proxy.auth.filter",
+    "smartgw.features.metering.data.filter",
+    "smartgw.proxy.auth.credential_watch",
+    "smartgw.proxy.filters",
+    "smartgw.proxy.forwarded_charges",
+    "smartgw.transport.headers",
+    "smartgw.proxy.limits.filter",
+    "smartgw.proxy.router",
+    "smartgw.transport.upstream.fair_queue",
+    "smartgw.transport.forward_marks",
+    "smartgw_hosts.http.writer",
+    "smartgw.proxy.proxy",
+    "smartgw.proxy.plugins.addresses",
+    "smartgw.proxy.plugins.headers",
+    "smartgw.proxy.plugins.limit",
+    "smartgw.proxy.plugins.python.plugin",
+    "smartgw.proxy.plugins.limit_counters",
+    "smartgw.proxy.plugins.python.files",
+    "smartgw.proxy.plugins.python.process",
+    "smartgw.proxy.plugins.runner",
+    "smartgw.proxy.upstreams",
+    "smartgw.transport.upstream.pool",
+    "smartgw.transport.timeouts",
+    "smartgw.transport.turns",
+    "smartgw.transport.upgrade",
+    "smartgw.transport.upstream.http1_client",
+    "smartgw.transport.websocket",
+    "smartgw.routing.clusters.attempt_reasons",
+    "smartgw.routing.cors",
+    "smartgw.routing.clusters.failover",
+    "smartgw.routing.clusters.forward_tokens",
+    "smartgw.base.hostname",
+    "smartgw.routing.policy",
+    "smartgw.base.persistent_map",
+    "smartgw.routing.snapshot",
+    "smartgw.routing.wellknown",
+    "smartgw.routing.rules.criteria",
+    "smartgw.routing.rules.document",
+    "smartgw.routing.rules.index",
+    "smartgw.routing.rules.networks",
+    "smartgw.routing.rules.paths",
+    "smartgw.routing.rules.routed",
+    "smartgw.routing.rules.table",
+    "smartgw.routing.rules.weights",
+)
+"""What every request goes through, and every message of a host. A module stands here because it was
+measured to be worth it."""
+
+LIBRARY = "smartgw_native"
+"""The name under which mypyc puts the code of all modules into one shared library."""
+CODE_FILE = f"{LIBRARY}__mypyc{EXTENSION_SUFFIXES[0]}"
+
+_ROOTS = Path(__file__).parents[3], Path(__file__).parents[3] / "hosts"
+_active = False
+
+
+def sources() -> dict[str, Path]:
+    """Return the source file of each module."""
+    found = {}
+    for module in MODULES:
+        relative = Path(*module.split(".")).with_suffix(".py")
+        found[module] = next(
+            (root / relative for root in _ROOTS if (root / relative).exists()), _ROOTS[0] / relative
+        )
+    return found
+
+
+def stub_file(module: str) -> str:
+    """Return the name of the library that imports a module from `CODE_FILE`.
+
+    The modules of a package share one. One for all would not do: Python calls `PyInit_pool` for any
+    module named `pool`, and several packages have one.
+    """
+    return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
+
+
+def place() -> Path:
+    """Return the folder of the compiled modules for the present source and Python version."""
+    digest = hashlib.sha256()
+    for module, path in sources().items():
+        # The name of the file has the ABI, which all builds of one Python version share.
+        digest.update(f"\0{module}\0{stub_file(module)}\0".encode() + path.read_bytes())
+    folder = Path(LIBRARY, digest.hexdigest()[:16])
+    of_wheel = _ROOTS[0] / folder
+    return of_wheel if of_wheel.is_dir() else sysconfig.get_path("platlib") / folder
+
+
+def install() -> bool:
+    """Import the compiled modules from now on. Return False if none match.
+
+    `SMARTGW_NATIVE=off` turns them off, to find out whether they cause an error.
+    """
+    global _active
+    if os.environ.get("SMARTGW_NATIVE") == "off":
+        return False
+    try:
+        folder = place()
+        if not folder.is_dir():
+            return False
+    except OSError:
+        return False
+    sys.meta_path.insert(0, _Finder(folder))
+    _active = True
+    return True
+
+
+def active() -> bool:
+    """Return whether this process uses compiled modules."""
+    return _active
+
+
+class _Finder(MetaPathFinder):
+    """Finds the compiled modules and their shared library."""
+
+    def __init__(self, folder: Path) -> None:
+        self._files = {module: folder / stub_file(module) for module in MODULES}
+        self._files[f"{LIBRARY}__mypyc"] = folder / CODE_FILE
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        file = self._files.get(fullname)
+        if file is None:
+            return None
+        loader = ExtensionFileLoader(fullname, str(file))
+        return importlib.util.spec_from_file_location(fullname, file, loader=loader)

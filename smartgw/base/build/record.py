@@ -1,0 +1,117 @@
+"""The build record, which ties the files of an installation to their source (contract 17.33).
+
+Files are named as in a wheel, so a clone and a wheel of the same source have one digest.
+"""
+
+import hashlib
+import json
+import subprocess
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final
+
+from smartgw.base.build import native
+
+ROOT: Final = Path(__file__).parents[3]
+"""The clone, or the folder that the packages are installed in."""
+RECORD: Final = "smartgw/installation/record.json"
+_PACKAGES: Final = ("smartgw", "hosts/smartgw_hosts", "dns/smartgw_dns", "certs/smartgw_certs")
+
+FileHashes = Mapping[str, str]
+"""The SHA-256 of each file in hex, by the file's name."""
+
+
+@dataclass(frozen=True, slots=True)
+class BuildRecord:
+    """What a build was made from. `commit` is empty if unknown, `tools` has versions by name."""
+
+    commit: str
+    sources: FileHashes
+    compiled: FileHashes = field(default_factory=dict)
+    tools: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def digest(self) -> str:
+        """One hash of all source files."""
+        return "sha256:" + hashlib.sha256(checksums(self.sources).encode()).hexdigest()
+
+    def as_json(self) -> str:
+        return json.dumps(asdict(self), indent=1, sort_keys=True) + "\n"
+
+
+def read(root: Path = ROOT) -> BuildRecord | None:
+    """Return the record of a build, None in a clone. Raises ValueError if it is damaged."""
+    try:
+        found = json.loads((root / RECORD).read_bytes())
+        tables = (dict(found[name]) for name in ("sources", "compiled", "tools"))
+        return BuildRecord(str(found["commit"]), *tables)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ValueError(f"{root / RECORD} cannot be read; install the wheel again") from error
+
+
+def of_source(root: Path = ROOT) -> BuildRecord:
+    """Return the record of the source as it is now. Raises ValueError as `read` does."""
+    sources = _sources(root)
+    if (built := read(root)) is None:
+        return BuildRecord(_commit(root), sources)
+    # An sdist has no history, but its record knows the commit.
+    return BuildRecord(built.commit if built.sources == sources else "", sources)
+
+
+def differences(record: BuildRecord, root: Path = ROOT) -> dict[str, str]:
+    """Return "changed", "missing" or "added" for each file that is not as recorded."""
+    recorded = {**record.sources, **record.compiled}
+    found = _sources(root) | hash_files(root / native.LIBRARY, root)
+    return {
+        name: "missing" if name not in found else "changed" if name in recorded else "added"
+        for name in sorted(recorded | found)
+        if recorded.get(name) != found.get(name)
+    }
+
+
+def hash_files(folder: Path, root: Path) -> dict[str, str]:
+    """Return the hashes of all files below `folder` but Python's caches, named from `root`."""
+    return {
+        path.relative_to(root).as_posix(): hashlib.sha256(_content(path)).hexdigest()
+        for path in folder.rglob("*")
+        if (path.is_file() or path.is_symlink()) and path.parent.name != "__pycache__"
+    }
+
+
+def checksums(hashes: FileHashes) -> str:
+    """Return the lines that `sha256sum` prints for these files, sorted by name."""
+    return "".join(f"{hashes[name]}  {name}\n" for name in sorted(hashes))
+
+
+def _content(path: Path) -> bytes:
+    # A link to a folder counts too: Python would import it in place of a module.
+    return path.read_bytes() if path.is_file() else bytes(path.readlink())
+
+
+def _sources(root: Path) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for package in map(Path, _PACKAGES):
+        installed = root / package.name
+        folder = installed if installed.is_dir() else root / package
+        found |= hash_files(folder, folder.parent)
+    found.pop(RECORD, None)
+    return found
+
+
+def _commit(root: Path) -> str:
+    """Return the commit of a clone, with "-modified" if the packages differ from it."""
+    if not (root / ".git").exists():
+        return ""
+
+    def git(*words: str) -> str:
+        command = ("git", "--no-optional-locks", *words)
+        return subprocess.check_output(command, cwd=root, text=True, stderr=subprocess.DEVNULL)
+
+    try:
+        modified = git("status", "--porcelain", "pyproject.toml", *_PACKAGES)
+        return git("rev-parse", "HEAD").strip() + ("-modified" if modified else "")
+    except (OSError, subprocess.CalledProcessError):
+        return ""

@@ -1,0 +1,1 @@
+"""Helpers for sockets, files, memory and processes."""

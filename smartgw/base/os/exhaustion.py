@@ -1,0 +1,39 @@
+"""Recognises connection errors caused by exhausted ports or descriptors of this machine."""
+
+import errno
+import socket
+from collections.abc import Iterator
+
+from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+
+_TEXTS = {
+    errno.EADDRNOTAVAIL: "no local port is free, see net.ipv4.ip_local_port_range",
+    errno.EMFILE: "no file descriptor is free, see `ulimit -n`",
+    errno.ENFILE: "no file descriptor is free, see fs.file-max",
+    errno.ENOBUFS: "the kernel has no memory for another socket",
+    errno.ENOMEM: "the kernel has no memory for another socket",
+}
+
+
+def exhausted(error: OSError, ip: str = "") -> str:
+    """Return which resource was exhausted when a connection failed, or "" for another cause.
+
+    `ip` is the destination. Linux reports the same error if it has no source address, for example
+    without IPv6. A datagram socket tests this, because it needs no TCP port.
+    """
+    text = _TEXTS.get(error.errno or 0, "")
+    if text and ip and error.errno == errno.EADDRNOTAVAIL:
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        try:
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect((ip, 9))
+        except OSError as other:
+            return "" if other.errno == errno.EADDRNOTAVAIL else text
+    return text
+
+
+def faults(counters: Counters) -> Iterator[PartFault]:
+    """Yield a fault if there was lately no free port. `counters` are those of all processes."""
+    if counters.sockets_exhausted:
+        yield PartFault(ProblemId.PORTS_EXHAUSTED)

@@ -1,0 +1,200 @@
+"""Gets listening sockets: inherited, taken over or bound (11.1)."""
+
+import contextlib
+import socket
+from collections.abc import Iterable, MutableMapping, Sequence
+from dataclasses import dataclass
+
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw_hosts.protocol.addresses import authority_of
+
+_FIRST_FD = 3  # SD_LISTEN_FDS_START
+HTTP, HTTPS, LINKS, EDGE = "http", "https", "links", "edge"
+TRUSTED, INTERNAL = "trusted", "internal"
+DNS_UDP, DNS_TCP = "dns-udp", "dns-tcp"
+
+UNSENT_BYTES = 131_072
+"""What the kernel holds of an answer beyond what the client's window lets it send."""
+_TCP_NOTSENT_LOWAT = 25
+"""Linux's number. Pythons that are built for old systems too, such as conda's, lack the name."""
+
+
+class BadActivation(OSError):
+    """The service manager passed a socket that cannot be used."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListeningSocket:
+    """A bound socket. `name` is its use, `address` the address in the settings."""
+
+    name: str
+    address: str
+    socket: socket.socket
+
+    def close(self) -> None:
+        """Close the socket in this process. Other processes can still use it."""
+        self.socket.close()
+
+
+@dataclass(frozen=True, slots=True)
+class Listeners:
+    """All listening sockets of a gateway. `dns` has two for each address."""
+
+    http: tuple[ListeningSocket, ...]
+    https: tuple[ListeningSocket, ...]
+    links: tuple[ListeningSocket, ...]
+    internal: ListeningSocket
+    dns: tuple[ListeningSocket, ...] = ()
+    edge: tuple[ListeningSocket, ...] = ()
+    trusted: tuple[ListeningSocket, ...] = ()
+
+    @property
+    def all(self) -> tuple[ListeningSocket, ...]:
+        return (*self.public, self.internal, *self.dns)
+
+    @property
+    def public(self) -> tuple[ListeningSocket, ...]:
+        """The sockets for clients and for peers."""
+        return (*self.http, *self.https, *self.links, *self.edge, *self.trusted)
+
+    def close(self) -> None:
+        """Close the sockets in this process. Other processes can still use them."""
+        for listener in self.all:
+            listener.close()
+
+
+def activated(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
+    """Return the sockets from systemd (sd_listen_fds(3)), and remove their environment variables.
+
+    Sockets are named `internal`, `links`, `edge`, `trusted`, `https` or `http`
+    (FileDescriptorName=). Any other name means http.
+
+    Raises:
+        BadActivation: a socket is not a listening TCP socket.
+    """
+    names = env.pop("LISTEN_FDNAMES", "").split(":")
+    count, owner = env.pop("LISTEN_FDS", ""), env.pop("LISTEN_PID", "")
+    if owner != str(pid) or not count.isdigit():
+        return []
+    found: list[ListeningSocket] = []
+    for index in range(int(count)):
+        sock = socket.socket(fileno=_FIRST_FD + index)
+        sock.set_inheritable(False)
+        inet = sock.family in (socket.AF_INET, socket.AF_INET6)
+        if not inet or sock.type != socket.SOCK_STREAM:
+            raise BadActivation(0, f"descriptor {_FIRST_FD + index} is no TCP socket")
+        sock.setblocking(False)
+        name = names[index] if index < len(names) else HTTP
+        name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, HTTPS) else HTTP
+        found.append(ListeningSocket(name, address_of(sock), sock))
+    return found
+
+
+def acquire(
+    settings: Settings, activated: Sequence[ListeningSocket], handed: Sequence[ListeningSocket]
+) -> Listeners:
+    """Return the sockets to listen on, and close those that are not needed.
+
+    Sockets from the service manager replace all addresses of their name. Sockets from the previous
+    generation are used if the settings still have their address. The others are bound.
+
+    Raises:
+        OSError: an address cannot be bound.
+    """
+    wanted = {
+        HTTP: settings.listen.http,
+        HTTPS: settings.listen.https,
+        LINKS: () if settings.listen.links is None else (settings.listen.links,),
+        EDGE: settings.listen.edge,
+        TRUSTED: settings.listen.trusted,
+        INTERNAL: (settings.listen.internal,),
+    }
+    spare = {(listener.name, listener.address): listener for listener in handed}
+    made: dict[str, list[ListeningSocket]] = {name: [] for name in wanted}
+    dns: list[ListeningSocket] = []
+    for listener in activated:
+        made[listener.name].append(listener)
+    try:
+        for name, addresses in wanted.items():
+            if not made[name]:
+                for address in addresses:
+                    made[name].append(_take(spare, name, address))
+        for address in settings.dns.listen:
+            dns += _take_pair(spare, address)
+    except OSError:
+        for listeners in (*made.values(), dns):
+            for listener in listeners:
+                listener.close()
+        raise
+    finally:
+        for listener in spare.values():
+            listener.close()
+    http, https, links, edge, trusted = (
+        tuple(made[name]) for name in (HTTP, HTTPS, LINKS, EDGE, TRUSTED)
+    )
+    found = Listeners(http, https, links, made[INTERNAL][0], tuple(dns), edge, trusted)
+    for listener in found.public:
+        # Linux hands it on to the connections that are accepted. Without it the kernel takes
+        # megabytes for a client that does not read, in long turns of the loop; how much is on its
+        # way to one that does is not bounded by it. A Unix socket that was passed has no such.
+        with contextlib.suppress(OSError):
+            listener.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+    return found
+
+
+def refuse_clients(listeners: Iterable[ListeningSocket]) -> None:
+    """Make the kernel refuse new connections in all processes, until `listen` is called (Linux).
+
+    The sockets stay bound, so that no other program can use their addresses.
+    """
+    for listener in listeners:
+        with contextlib.suppress(OSError):
+            # Where nobody had listened since the last time, it would not be undone: whatever was
+            # accepted later would read as ended by its client.
+            if listener.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                listener.socket.shutdown(socket.SHUT_RD)
+
+
+def address_of(sock: socket.socket) -> str:
+    """Return `host:port`, with brackets for IPv6."""
+    return authority_of(*sock.getsockname()[:2])
+
+
+def _take(
+    spare: dict[tuple[str, str], ListeningSocket], name: str, address: str
+) -> ListeningSocket:
+    if (name, address) in spare:
+        return spare.pop((name, address))
+    return _bind(name, address)
+
+
+def _take_pair(
+    spare: dict[tuple[str, str], ListeningSocket], address: str
+) -> list[ListeningSocket]:
+    # Late, since workers need none of it.
+    from smartgw_dns.server import bind
+
+    names = (DNS_UDP, DNS_TCP)
+    if all((name, address) in spare for name in names):
+        return [spare.pop((name, address)) for name in names]
+    try:
+        pair = bind(*split_host_port(address))
+    except OSError as error:
+        raise OSError(error.errno, f"cannot serve DNS on {address}: {error.strerror}") from None
+    return [ListeningSocket(name, address, sock) for name, sock in zip(names, pair, strict=True)]
+
+
+def _bind(name: str, address: str) -> ListeningSocket:
+    host, port = split_host_port(address)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind((host, port))
+    except OSError as error:
+        sock.close()
+        raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
+    sock.setblocking(False)
+    return ListeningSocket(name, address, sock)

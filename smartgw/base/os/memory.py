@@ -1,0 +1,177 @@
+"""Measures memory and configures the allocator (Linux, glibc)."""
+
+import asyncio
+import contextlib
+import ctypes
+import gc
+import resource
+import sys
+import time
+from pathlib import Path
+
+from smartgw.base.os import descriptors
+
+_STATM = "/proc/self/statm"
+_CGROUP = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+# A control group without a limit says "max", or in version 1 a number beyond all machines.
+_NO_LIMIT = 1 << 50
+
+# mallopt(3). glibc gives the top of the heap back after each large body and faults it in again
+# with the next, which doubled the CPU of 64 KiB answers.
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
+_ALLOCATOR = {
+    _M_TRIM_THRESHOLD: 32 << 20,
+    _M_TOP_PAD: 1 << 20,
+    _M_MMAP_THRESHOLD: 4 << 20,
+    # An arena for each thread reserves 64 MiB, of which the one loop has nothing.
+    _M_ARENA_MAX: 1,
+}
+# What a request makes is gone by reference count; the collector need not look for it often.
+_COLLECT_EVERY = 20_000
+_FEW, _PAUSE = 32, 0.002
+_MANY, _MANY_SECONDS = 1_000, 2.0
+_GROWTH = 2_000
+_CHECK_SECONDS = 300.0
+_TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
+
+
+def keep_for_traffic() -> None:
+    """Configure allocator, descriptors and garbage collector for a process that carries requests.
+
+    Call it once after the start.
+    """
+    with contextlib.suppress(OSError, AttributeError):
+        libc = ctypes.CDLL(None)
+        for option, value in _ALLOCATOR.items():
+            libc.mallopt(option, value)
+    descriptors.grow_table()
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(_COLLECT_EVERY, 20, 50)
+
+
+def settle() -> None:
+    """Exclude all present objects from garbage collection, after a large table was loaded."""
+    gc.freeze()
+
+
+class Settling:
+    """Excludes a table from garbage collection while much of it changes.
+
+    Otherwise one collection takes 30 ms for a table of a million names. It is not used at other
+    times, because garbage that exists at this moment is never freed.
+    """
+
+    __slots__ = ("_count", "_since")
+
+    def __init__(self) -> None:
+        self._count, self._since = 0, 0.0
+
+    def note(self, entries: int) -> None:
+        """Record the number of changed entries."""
+        self._count += entries
+        if self._count >= _MANY:
+            now = time.monotonic()
+            if now - self._since < _MANY_SECONDS:
+                settle()
+            self._count, self._since = 0, now
+
+
+class Rebuilding:
+    """Excludes a table from garbage collection while it is built in steps.
+
+    Otherwise one collection takes 0.4 s for 130,000 new apps. Hosts can have it rebuilt without
+    end, and each time some garbage is excluded too. So all is collected if memory has doubled.
+    """
+
+    __slots__ = ("_blocks", "_check_at", "_largest")
+
+    def __init__(self, now: float) -> None:
+        self._largest = self._blocks = 0
+        self._check_at = now + _CHECK_SECONDS
+
+    def note(self, entries: int, now: float, *, much_left: bool) -> None:
+        """Record a step, after which the table has so many entries. `now` is monotonic."""
+        if entries >= self._largest + _GROWTH:
+            self._largest, self._blocks, self._check_at = entries, 0, now + _CHECK_SECONDS
+        elif not much_left:
+            return
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_SECONDS
+            if self._blocks and sys.getallocatedblocks() > 2 * self._blocks:
+                gc.unfreeze()
+                gc.collect()
+                self._blocks = 0
+            self._blocks = self._blocks or sys.getallocatedblocks()
+        settle()
+
+
+def let_go(things: list[object] | set[str]) -> None:
+    """Free these objects in steps on the event loop.
+
+    Freeing a large table at once would block it.
+    """
+    if len(things) > _FEW:
+        asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
+
+
+def _let_go_on(things: list[object] | set[str]) -> None:
+    # Parts of tables have hundreds of entries each, the others are single.
+    some = _FEW if isinstance(things, list) else 50 * _FEW
+    for _ in range(min(some, len(things))):
+        things.pop()
+    if things:
+        asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
+
+
+class Reclaiming:
+    """Returns memory to the system while it is short.
+
+    It also collects garbage. New objects trigger the collector, and a gateway that refuses all
+    connections makes none.
+    """
+
+    __slots__ = ("_collect_at", "_trim_at")
+
+    def __init__(self) -> None:
+        self._collect_at = self._trim_at = 0.0
+
+    def step(self, now: float) -> None:
+        """Do what is due. `now` is monotonic."""
+        if now >= self._collect_at:
+            self._collect_at = now + _COLLECT_SECONDS
+            gc.collect()
+        if now >= self._trim_at:
+            self._trim_at = now + _TRIM_SECONDS
+            with contextlib.suppress(OSError, AttributeError):
+                ctypes.CDLL(None).malloc_trim(0)
+
+
+def resident() -> int:
+    """Return the resident size of the process in bytes."""
+    return _pages()[1] * resource.getpagesize()
+
+
+def limit() -> int | None:
+    """Return the resident size at which the system would kill this process or refuse memory, or
+    None.
+    """
+    limits = []
+    virtual, held, _, _, _, data, _ = (count * resource.getpagesize() for count in _pages())
+    for kind, counted in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
+        # These count what is mapped and never touched, too: stacks, libraries, reserves.
+        value = resource.getrlimit(kind)[0]
+        if 0 < value < _NO_LIMIT:
+            limits.append(max(1, value - max(0, counted - held)))
+    for path in _CGROUP:
+        with contextlib.suppress(OSError, ValueError):
+            limits.append(int(Path(path).read_text()))
+    return min((value for value in limits if 0 < value < _NO_LIMIT), default=None)
+
+
+def _pages() -> list[int]:
+    """Return the numbers in /proc/self/statm: size, resident, shared, text, library, data, dirty
+    (proc(5)).
+    """
+    with open(_STATM, "rb") as file:
+        return [int(word) for word in file.read().split()]

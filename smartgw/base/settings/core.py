@@ -1,0 +1,775 @@
+"""The settings of a gateway, with defaults and descriptions (contract 11.5).
+
+They contain paths of secrets, but no secrets, so they may be logged.
+"""
+
+import os
+import re
+from collections.abc import Callable
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator
+
+from smartgw.base.hostnames import canonical_origin
+from smartgw.base.settings.access import AccessConfig
+from smartgw.base.settings.limits import RatesConfig, StoreConfig
+from smartgw.base.settings.peers import PeersConfig
+from smartgw.base.settings.plugins import PluginsConfig
+from smartgw.base.settings.processes import LogConfig, ProcessesConfig
+from smartgw.base.settings.state import IdentityConfig, StateConfig, TrustConfig
+from smartgw.base.settings.traces import TracesConfig
+from smartgw.base.settings.trusted_headers import FROM_PROXIES
+from smartgw.base.settings.values import (
+    BusServer,
+    Count,
+    DnsName,
+    FieldName,
+    FilePath,
+    HostPort,
+    Id,
+    KeysUrl,
+    Networks,
+    Seconds,
+    Section,
+    Text,
+    Wait,
+    is_keys_url,
+    refuse,
+    shown,
+    split_host_port,
+    unique,
+)
+from smartgw.base.settings.vault import VaultConfig
+from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.dns.settings import DnsConfig
+from smartgw.features.domains.settings import DomainsConfig
+from smartgw.features.rollouts.settings import RolloutsConfig
+from smartgw.features.tunnels.settings import TunnelsConfig
+from smartgw_hosts.protocol.ids import check_app_id
+
+ANY_ADDRESS = {"0.0.0.0", "::"}
+Addresses = tuple[str, ...] | str | None
+
+
+def _all(addresses: Addresses) -> tuple[str, ...]:
+    return (addresses,) if isinstance(addresses, str) else addresses or ()
+
+
+class ListenConfig(Section):
+    """The addresses at which the gateway listens."""
+
+    http: Annotated[tuple[HostPort, ...], AfterValidator(unique)] = Field(
+        default=("0.0.0.0:8080",),
+        min_length=1,
+        description="Addresses for clients over plain HTTP. By default all IPv4 addresses. A port "
+        "below 1024 needs permission to bind it.",
+    )
+    https: Annotated[tuple[HostPort, ...], AfterValidator(unique)] = Field(
+        default=(),
+        examples=[["0.0.0.0:443"]],
+        description="Addresses for clients over TLS, with HTTP/1.1 and HTTP/2. None by default. "
+        "They need a certificate, see `[certs]`.",
+    )
+    links: HostPort | None = Field(
+        default=None,
+        examples=["0.0.0.0:8443"],
+        description="Address for TLS connections from other clusters' gateways. The directory "
+        "names it as `https://`. The certificate is made from the cluster's key. Off by default. "
+        "Gateways that the directory names as `http://` use `listen.http` without encryption.",
+    )
+    edge: Annotated[tuple[HostPort, ...], AfterValidator(unique)] = Field(
+        default=(),
+        examples=[["10.0.0.2:8081"]],
+        description="Addresses for an edge of your own, which names the tenant and the app of each "
+        "request in `X-Tenant-ID` and `X-Gateway-ID`. Off by default.",
+    )
+    edge_networks: Networks = Field(
+        default=(),
+        examples=[["10.0.0.0/24"]],
+        description="Networks that may connect to `edge`. Nobody else can.",
+    )
+    trusted: Annotated[tuple[HostPort, ...], AfterValidator(unique)] = Field(
+        default=(),
+        examples=[["10.0.0.2:8082"]],
+        description="Addresses for callers inside the platform, over plain HTTP. No app asks for a "
+        "key or a token there, and internal apps are served, so open them to a private network "
+        "only. Off by default.",
+    )
+    internal: HostPort = Field(
+        default="127.0.0.1:9080",
+        validate_default=True,
+        description="Address for health, metrics and control. By default only this machine can "
+        "reach it. It shows all hosts, so open it to a private network only.",
+    )
+
+    proxy_protocol: bool = Field(
+        default=False,
+        description="Whether each connection begins with a PROXY header (version 1 or 2) that "
+        "names the client's address. Then only `proxy.trusted` may connect.",
+    )
+
+    @field_validator("https", "links", "edge", "trusted", "internal")
+    @classmethod
+    def _apart_from_others(cls, value: Addresses, info: ValidationInfo) -> Addresses:
+        usual = {"https": "443", "links": "8443", "edge": "8081", "trusted": "8082"}
+        free = usual.get(info.field_name or "", "9080")
+        for address in _all(value):
+            host, port = split_host_port(address)
+            for name in ("http", "https", "links", "edge", "trusted"):
+                for other in _all(info.data.get(name)):
+                    there, same = split_host_port(other)
+                    if port == same != 0 and (host == there or {host, there} & ANY_ADDRESS):
+                        refuse(
+                            f"{address} is taken by listen.{name}",
+                            f"write another port, such as {free}",
+                        )
+        return value
+
+
+class BusConfig(Section):
+    """The connection to NATS, on which hosts announce themselves."""
+
+    servers: Annotated[tuple[BusServer, ...], AfterValidator(unique)] = Field(
+        default=("nats://127.0.0.1:4222",),
+        min_length=1,
+        description="NATS servers, the nearest first. List every server of the NATS cluster, so "
+        "that the gateway can switch to another one.",
+    )
+    nkey_seed_file: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/bus.seed"],
+        description="File with the NKey seed for the login at NATS, readable by its owner only. "
+        "Without it the gateway connects anonymously.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/bus-ca.pem"],
+        description="PEM file with the trusted authorities for `tls://` servers. By default the "
+        "system's.",
+    )
+
+
+class DiscoveryConfig(Section):
+    """The rules for live hosts.
+
+    All hosts and gateways of a cluster must have the same heartbeat.
+    """
+
+    heartbeat: Seconds = Field(
+        default=5.0,
+        description="Seconds between two heartbeats of a host. A lower value detects dead hosts "
+        "sooner, but causes more messages.",
+    )
+    missed: Count = Field(
+        default=3,
+        description="Number of missed heartbeats after which a host is unhealthy. A lower value "
+        "reacts sooner, but a lost message may remove a host.",
+    )
+    provisional_ttl: Seconds = Field(
+        default=30.0,
+        description="Seconds for which an unverified host is remembered. A higher value shows it "
+        "longer in the status, but a flood can use more memory.",
+    )
+    unhealthy_ttl: Seconds = Field(
+        default=300.0,
+        description="Seconds for which the status shows an unhealthy host. It gets no traffic "
+        "during this time.",
+    )
+    reverify: Seconds = Field(
+        default=60.0,
+        description="Seconds between two challenges of a healthy host. A lower value detects a "
+        "lost key sooner, but each challenge costs a signature.",
+    )
+    skew: Seconds = Field(
+        default=30.0,
+        description="Maximum difference in seconds between a message's time and the gateway's "
+        "clock. A higher value tolerates wrong clocks, but recorded messages stay valid longer.",
+    )
+    max_provisional: Count = Field(
+        default=1000,
+        description="Maximum number of unverified hosts. A higher value helps if many new hosts "
+        "start together, but a flood can use more memory.",
+    )
+    max_provisional_bytes: Count = Field(
+        default=4 << 20,
+        description="Maximum memory for unverified hosts, by default 4 MiB.",
+    )
+    max_hosts: Count = Field(
+        default=50_000,
+        description="Maximum number of hosts. Each takes about 2 KiB.",
+    )
+    record: FilePath | None = Field(
+        default=None,
+        examples=["/var/lib/smartgw/discovery.jsonl"],
+        description="File that records all input of discovery, so that `smartgw replay` can show "
+        "why a host got traffic or not. Off by default, because each message of the bus costs a "
+        "write.",
+    )
+    record_bytes: Annotated[Count, Field(ge=1 << 20)] = Field(
+        default=64 << 20,
+        description="Maximum size of the recording, by default 64 MiB. This includes the previous "
+        "file, which ends in `.1`. A host with ten apps causes about 10 MB a day.",
+    )
+
+
+class UpstreamConfig(Section):
+    """Connections to hosts."""
+
+    verify: Literal["connection", "periodic"] = Field(
+        default="connection",
+        description='"connection" challenges the host on every new connection before the first '
+        'request. So a program that took over its port gets no requests. "periodic" challenges '
+        "only every `discovery.reverify` seconds, for hosts that close the connection after each "
+        "response.",
+    )
+    connect_timeout: Seconds = Field(
+        default=1.0,
+        description="Timeout of a new connection in seconds. A higher value tolerates slow "
+        "networks, but clients wait longer before another host is tried.",
+    )
+    challenge_timeout: Seconds = Field(
+        default=2.0,
+        description="Timeout of a challenge in seconds. A higher value tolerates busy hosts, but "
+        "delays the first request on a connection.",
+    )
+    probe_after: Seconds = Field(
+        default=2.0,
+        description="Seconds without a response after which a host or peer is checked on another "
+        "connection. If that gets no response within `challenge_timeout`, its reads go elsewhere. "
+        "A higher value causes fewer checks, but clients wait longer for a frozen host. The "
+        "maximum is a quarter of `deadlines.response_head`.",
+    )
+    idle: Seconds = Field(
+        default=60.0,
+        description="Seconds before an idle connection is closed. A higher value saves challenges."
+        " Keep it below the keep-alive timeout of the hosts.",
+    )
+    connections_per_host: Count = Field(
+        default=512,
+        description="Maximum number of connections to one host, or to one gateway of another "
+        "cluster. Further requests wait. Apps that share the connections take turns. "
+        "WebSockets and other long-lived streams do not count.",
+    )
+    url_check: Seconds = Field(
+        default=10.0,
+        description="Seconds between two checks of an address in an app's rules. A higher value "
+        "sends fewer requests, but notices later that the address fails.",
+    )
+    url_out: Seconds = Field(
+        default=10.0,
+        description="Seconds without requests for an address in an app's rules that did not "
+        "respond to five in a row.",
+    )
+    tls_ca: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/hosts-ca.pem"],
+        description="PEM file with the trusted authorities for `https` hosts. By default the "
+        "system's. The host must prove its key in any case.",
+    )
+
+
+class IssuerConfig(Section):
+    """One issuer of tokens."""
+
+    issuer: Text = Field(
+        examples=["https://id.example"],
+        description="The exact `iss` of its tokens.",
+    )
+    audience: Text = Field(
+        default="smartgw",
+        description="The required `aud` of its tokens. Use a value of your own, so that tokens for"
+        " other programs are not valid here.",
+    )
+    jwks_file: FilePath | None = Field(
+        default=None,
+        examples=["/etc/smartgw/issuer.jwks.json"],
+        description="File with its public keys, a JWK set. `smartgw token "
+        "--keygen` creates one. A change applies within two seconds.",
+    )
+    jwks_url: KeysUrl | None = Field(
+        default=None,
+        validate_default=True,
+        examples=["https://id.example/.well-known/jwks.json"],
+        description="URL of its public keys, instead of a file. It is read at the start, every "
+        "five minutes, and for a token with an unknown key, at most every ten seconds. If that "
+        "fails, the last keys stay valid. Without it and without a file, the issuer's "
+        "`/.well-known/openid-configuration` names the URL.",
+    )
+    roles: Annotated[
+        tuple[Literal["service", "session", "caller"], ...], AfterValidator(unique)
+    ] = Field(
+        default=("session",),
+        min_length=1,
+        description='Roles that its tokens may have. A "service" can control everything, a '
+        '"session" is a signed-in user, a "caller" can only call apps. A token names its role in '
+        '`role`. It may omit this if the issuer has only one, or for "caller".',
+    )
+    may: tuple[Literal["read", "write", "rollout", "approve", "gateways"], ...] = Field(
+        default=("read", "write", "rollout", "approve", "gateways"),
+        description="The most that its services may do at the API, whatever their tokens say.",
+    )
+    role_claim: Text = Field(
+        default="roles",
+        examples=["realm_access.roles"],
+        description="The claim with a caller's own roles, which apps name in `callers`: a list, or "
+        "words with spaces between. Dots lead into an object.",
+    )
+    cookie: FieldName | None = Field(
+        default=None,
+        examples=["session"],
+        description="A cookie with its tokens, for pages that a browser opens. It counts for GET "
+        "and for requests of the app's own pages.",
+    )
+
+    @field_validator("jwks_url")
+    @classmethod
+    def _one_source(cls, value: str | None, info: ValidationInfo) -> str | None:
+        file, issuer = info.data.get("jwks_file"), info.data.get("issuer", "")
+        if value is not None and file is not None:
+            refuse(
+                "stands beside jwks_file",
+                'write one of the two: jwks_file = "/etc/smartgw/issuer.jwks.json"',
+            )
+        if value is None and file is None and not is_keys_url(issuer):
+            refuse(
+                "and jwks_file are both missing, and issuer is no https URL that could name them",
+                'write jwks_file = "/etc/smartgw/issuer.jwks.json"',
+            )
+        return value
+
+
+class AuthConfig(Section):
+    """The tokens that the API accepts (contract 10.2)."""
+
+    skew: Wait = Field(
+        default=30.0,
+        le=300.0,
+        description="Maximum difference in seconds between the clocks of issuers and gateway. "
+        "Expired tokens stay valid for this time.",
+    )
+    control_on_hostnames: bool = Field(
+        default=True,
+        description="Whether services can control the gateway on its public `hostnames`. With "
+        "false, this is possible only at the internal listener.",
+    )
+    trusted_terminators: Networks = Field(
+        default=(),
+        examples=[["127.0.0.1/32"]],
+        description="Proxies that end TLS in front of the internal listener, and tell the client "
+        "certificates of gateways apart in `Client-Cert`. Anyone there can claim any certificate.",
+    )
+    issuer: tuple[IssuerConfig, ...] = Field(
+        default=(),
+        max_length=16,
+        description="Trusted issuers of tokens, each as a table `[[auth.issuer]]`. None by "
+        "default: then only the operator of this machine can control the gateway, with a token in "
+        "a file.",
+    )
+
+    @field_validator("issuer")
+    @classmethod
+    def _named_once(cls, value: tuple[IssuerConfig, ...]) -> tuple[IssuerConfig, ...]:
+        unique(tuple(each.issuer for each in value))
+        return value
+
+
+def _origin(value: str) -> str:
+    try:
+        return canonical_origin(value)
+    except ValueError:
+        refuse(f"{shown(value)} is no origin", "write https:// and a hostname, without a path")
+
+
+class PageConfig(Section):
+    """The operators' page (contract 17.21)."""
+
+    origins: Annotated[
+        tuple[Annotated[str, AfterValidator(_origin)], ...], AfterValidator(unique)
+    ] = Field(
+        default=(),
+        max_length=16,
+        examples=[["https://ops.example.com"]],
+        description="Origins at which a proxy with single sign-on offers the page of the internal "
+        "listener. The proxy adds a token of a configured issuer. None by default. Any page at "
+        "such an origin can do what that token may.",
+    )
+
+
+class DeadlinesConfig(Section):
+    """Timeouts in seconds (contract 3.11)."""
+
+    head: Seconds = Field(
+        default=10.0,
+        description="Timeout of a request head. A lower value frees the connections of slow "
+        "clients sooner, a higher one tolerates poor mobile networks.",
+    )
+    request_body: Seconds = Field(
+        default=30.0,
+        description="Maximum pause in a request body. The whole upload may take longer.",
+    )
+    keepalive: Seconds = Field(
+        default=75.0,
+        description="Timeout of an idle client connection. Keep it above that of a load balancer "
+        "in front of the gateway.",
+    )
+    response_head: Seconds = Field(
+        default=60.0,
+        description="Timeout of an app's response head, for all attempts together. An app can have"
+        " its own: `smartgw apps set APP --deadline SECONDS`.",
+    )
+    response_body: Seconds = Field(
+        default=60.0,
+        description="Maximum pause in a response. An event stream must send a comment more often "
+        "than this.",
+    )
+    websocket: Seconds = Field(
+        default=600.0,
+        description="Timeout of an idle WebSocket.",
+    )
+    linger: Seconds = Field(
+        default=5.0,
+        description="Time for which a closing connection still reads the client's data. Without "
+        "it, the client might not receive an early response.",
+    )
+
+
+class LimitsConfig(Section):
+    """Limits on clients and requests (contract 3.11)."""
+
+    head_bytes: Count = Field(
+        default=32_768,
+        description="Maximum size of a request head. A higher value allows larger cookies, but "
+        "each connection may use that much memory.",
+    )
+    fields: Count = Field(
+        default=100,
+        description="Maximum number of header fields in a request.",
+    )
+    field_line_bytes: Count = Field(
+        default=16_384,
+        description="Maximum size of one header field, at most `head_bytes`. Many apps refuse more"
+        " than 8 KiB themselves.",
+    )
+    target_bytes: Count = Field(
+        default=8192,
+        description="Maximum size of the request target, at most `head_bytes`. Many clients cannot"
+        " use longer links.",
+    )
+    connections_per_address: Count = Field(
+        default=1000,
+        description="Maximum number of connections from one client address. Many people may share "
+        "one address behind NAT.",
+    )
+    connections: Count = Field(
+        default=50_000,
+        description="Maximum number of client connections. Each may use `limits.head_bytes` of "
+        "memory, and needs two file descriptors. If the process may open fewer, the limit is "
+        "lower. One address may hold at most as many as are still free.",
+    )
+    requests: Count = Field(
+        default=20_000,
+        description="Maximum number of concurrent requests. Above it, the response is 503. One app"
+        " may hold at most as many as are still free, so that a slow app leaves room for the "
+        "others.",
+    )
+    held_bytes: Count = Field(
+        default=268_435_456,
+        description="Maximum size of all bodies of model calls that a process holds at once. The "
+        "gateway reads such a body before it sends it on. Above it, the response is 503. One "
+        "client may hold at most as much as is still free.",
+    )
+    memory_mib: Count | None = Field(
+        default=None,
+        description="Memory limit in MiB. Above 90 % of it, new connections get 503 until it is "
+        "below 80 %. Above 95 %, all new requests do. By default the limit of the control group or"
+        " the system, if there is one.",
+    )
+
+    @field_validator("field_line_bytes", "target_bytes")
+    @classmethod
+    def _within_the_head(cls, value: int, info: ValidationInfo) -> int:
+        head = info.data.get("head_bytes", value)
+        if value > head:
+            refuse(f"{value} is above limits.head_bytes, {head}", f"write at most {head}")
+        return value
+
+
+class ProxyConfig(Section):
+    """Trusted proxies, upgrades and removed fields (contract 3.5, 3.6)."""
+
+    trusted: Networks = Field(
+        default=(),
+        examples=[["10.0.0.0/8"]],
+        description="Networks of load balancers whose `X-Forwarded-*` and `Forwarded` fields are "
+        "trusted. None by default. Anyone in these networks can claim any client address.",
+    )
+    upgrades: Annotated[tuple[str, ...], AfterValidator(unique)] = Field(
+        default=("websocket",),
+        description="Protocols that a connection may be upgraded to. The gateway relays their "
+        "bytes unchecked. h2c and TLS are never allowed. The request may have any method (GET for "
+        "WebSocket), but no body: with a body, it reaches the app without `Upgrade`.",
+    )
+    removed_fields: Annotated[tuple[FieldName, ...], AfterValidator(unique)] = Field(
+        default=FROM_PROXIES,
+        description="Request fields that apps trust from a proxy. They are removed, unless "
+        "`proxy.trusted` sent them. `*` at the end matches any ending. Remove one from the list "
+        "only if an app uses it for something else.",
+    )
+
+    default_catalog: Annotated[str, AfterValidator(check_app_id)] | None = Field(
+        default=None,
+        examples=["models"],
+        description="The catalog that serves `/v1/` requests addressed to an IP address or "
+        "`localhost`, for clients that cannot resolve its hostname.",
+    )
+    cache_salt_field: FieldName = Field(
+        default="x-smartgw-cache-salt",
+        examples=["X-Cache-Salt"],
+        description="Request field by which hosts of models get the salt for cached prompts. "
+        "Clients cannot send it.",
+    )
+    media_salt_field: FieldName = Field(
+        default="x-smartgw-media-salt",
+        examples=["X-Media-Salt"],
+        description="The same for cached pictures, sounds and films.",
+    )
+
+    @field_validator("upgrades")
+    @classmethod
+    def _never_another_http(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for name in value:
+            if not re.fullmatch(r"[A-Za-z0-9._+-]{1,64}(/[A-Za-z0-9._+-]{1,64})?", name):
+                refuse(
+                    f"{shown(name)} is not a protocol", 'write one like "websocket" or "SPDY/3.1"'
+                )
+            protocol = name.lower().partition("/")[0]
+            if protocol in ("h2c", "h2", "http") or protocol.startswith("tls"):
+                refuse(f"{shown(name)} would carry requests past the gateway", "remove it")
+        return value
+
+
+def _own_name() -> str:
+    name = re.sub(r"[^A-Za-z0-9_-]+", "-", os.uname().nodename.partition(".")[0])
+    return name.lstrip("-_")[:64] or "gateway"
+
+
+_WITHOUT_BUCKET: dict[str, tuple[Callable[[Any], object], str, str, str | None]] = {
+    "trust": (
+        lambda trust: trust.mode == "enrolment" and trust.file is None,
+        "is missing, and without an enrolment file or state.bucket no host is trusted",
+        'write file = "/etc/smartgw/hosts.toml" under [trust]',
+        "file",
+    ),
+    "apps": (
+        lambda apps: apps == "registered",
+        'is "registered", and without state.bucket no app is',
+        'write bucket = "smartgw" under [state], or apps = "announced"',
+        None,
+    ),
+    "dns": (
+        lambda dns: dns.listen,
+        "is named, and without state.bucket there is no zone",
+        'write bucket = "smartgw" under [state], or remove dns.listen',
+        "listen",
+    ),
+}
+"""What is refused without `state.bucket`: when, why, the remedy, and the member that is wrong."""
+
+
+class Settings(Section):
+    """All settings of one gateway. `load` creates them, or `model_validate` in tests."""
+
+    cluster: Id = Field(
+        examples=["eu-1"],
+        description="Id of this cluster. It is a part of the bus subjects of its hosts.",
+    )
+    gateway: Id = Field(
+        default_factory=_own_name,
+        examples=["gw-1"],
+        description="Id of this gateway in Via, logs and challenges. By default it is made from "
+        "the machine's name. Set it if several gateways share a machine.",
+    )
+    base_domains: Annotated[tuple[DnsName, ...], AfterValidator(unique)] = Field(
+        min_length=1,
+        examples=[["smart-app.example"]],
+        description="Domains below which every app has a hostname, `<label>.<base domain>`, as "
+        "lower-case A-labels. Point a wildcard DNS record of each at the gateways.",
+    )
+    hostnames: Annotated[tuple[DnsName, ...], AfterValidator(unique)] = Field(
+        default=(),
+        examples=[["api.smart-app.example"]],
+        description="Hostnames of the gateway's public API. None by default. No app can have their"
+        " labels. If several clusters share a base domain and a `state.bucket`, list the hostnames"
+        " of all clusters at each gateway. Otherwise an app could take the API's hostname of "
+        "another cluster.",
+    )
+    host_networks: Networks = Field(
+        min_length=1,
+        examples=[["10.0.0.0/8"]],
+        description="Networks of the hosts. The gateway connects to no other address. Keep them "
+        "narrow, because hosts announce their own addresses.",
+    )
+    external_networks: Networks = Field(
+        default=(),
+        examples=[["192.0.2.0/24"]],
+        description="Networks outside `host_networks` that the `urls` in rules of apps may lead "
+        "to. By default all public addresses, with `https` only.",
+    )
+    listen: ListenConfig = Field(default=ListenConfig(), description="Where the gateway listens.")
+    certs: CertsConfig = Field(
+        default=CertsConfig(), validate_default=True, description="Certificates for listen.https."
+    )
+    bus: BusConfig = Field(default=BusConfig(), description="How the gateway reaches NATS.")
+    state: StateConfig = Field(default=StateConfig(), description="What outlives a restart.")
+    trust: TrustConfig = Field(
+        default=TrustConfig(), validate_default=True, description="Whose announcements count."
+    )
+    apps: Literal["announced", "registered"] = Field(
+        default="announced",
+        validate_default=True,
+        description='"announced" serves every app that a trusted host announces. "registered" '
+        "serves only apps that the platform registered, and needs `state.bucket`.",
+    )
+    discovery: DiscoveryConfig = Field(
+        default=DiscoveryConfig(), description="When a host counts as alive."
+    )
+    identity: IdentityConfig = Field(
+        default=IdentityConfig(), validate_default=True, description="The cluster's own key."
+    )
+    vault: VaultConfig = Field(
+        default=VaultConfig(),
+        validate_default=True,
+        description="What seals secrets in the shared state.",
+    )
+    rollouts: RolloutsConfig = Field(default=RolloutsConfig(), description="Review of changes.")
+    access: AccessConfig = Field(
+        default=AccessConfig(), description="Apps that are not for everybody."
+    )
+    peers: PeersConfig = Field(default=PeersConfig(), description="The directory of clusters.")
+    upstream: UpstreamConfig = Field(default=UpstreamConfig(), description="Connections to hosts.")
+    tunnels: TunnelsConfig = Field(
+        default=TunnelsConfig(), description="Hosts that dial the gateway."
+    )
+    auth: AuthConfig = Field(default=AuthConfig(), description="Whose tokens count at the API.")
+    page: PageConfig = Field(default=PageConfig(), description="The operators' page.")
+    deadlines: DeadlinesConfig = Field(
+        default=DeadlinesConfig(), description="How long the gateway waits."
+    )
+    limits: LimitsConfig = Field(
+        default=LimitsConfig(), description="How much a client may send and hold."
+    )
+    rates: RatesConfig = Field(
+        default=RatesConfig(), description="How many requests of one caller pass."
+    )
+    store: StoreConfig = Field(
+        default=StoreConfig(), description="Where several gateways count together."
+    )
+    dns: DnsConfig = Field(
+        default=DnsConfig(), validate_default=True, description="Where our zones are served."
+    )
+    domains: DomainsConfig = Field(
+        default=DomainsConfig(),
+        description="How the proofs of tenants' domains are looked at, and who may ask for them.",
+    )
+    proxy: ProxyConfig = Field(
+        default=ProxyConfig(), description="What is believed and what is passed on."
+    )
+    plugins: PluginsConfig = Field(
+        default=PluginsConfig(), description="The operator's own plugins."
+    )
+    log: LogConfig = Field(default=LogConfig(), description="What is written.")
+    traces: TracesConfig = Field(default=TracesConfig(), description="Where traces are sent.")
+    processes: ProcessesConfig = Field(
+        default=ProcessesConfig(), description="Processes and their generations."
+    )
+
+    @field_validator("certs")
+    @classmethod
+    def _something_to_show(cls, value: CertsConfig, info: ValidationInfo) -> CertsConfig:
+        listen = info.data.get("listen")
+        if listen and listen.https and not (value.files or value.authorities):
+            refuse(
+                "is missing, and without a certificate nobody can connect to listen.https",
+                "write [[certs.files]] with certificate and key, or authorities = "
+                '["letsencrypt"] under [certs], or remove listen.https',
+                "files",
+            )
+        return value
+
+    @field_validator("vault")
+    @classmethod
+    def _keeps_ordered_keys(cls, value: VaultConfig, info: ValidationInfo) -> VaultConfig:
+        certs, state = info.data.get("certs"), info.data.get("state")
+        identity = info.data.get("identity")
+        if not certs or not certs.authorities or not state or not identity:
+            return value
+        if not state.bucket:
+            refuse(
+                "has no use without state.bucket, where certs.authorities needs both",
+                'write bucket = "smartgw" under [state], or remove certs.authorities',
+            )
+        if value.key_file is None and identity.seed_file is None:
+            refuse(
+                "is missing, and certs.authorities needs it to keep private keys",
+                "run `smartgw keygen --vault vault.seed` and name the file here",
+                "key_file",
+            )
+        return value
+
+    @field_validator(*_WITHOUT_BUCKET)
+    @classmethod
+    def _kept_somewhere(cls, value: Any, info: ValidationInfo) -> Any:
+        state = info.data.get("state")
+        needs_it, fault, remedy, member = _WITHOUT_BUCKET[str(info.field_name)]
+        if state and not state.bucket and needs_it(value):
+            refuse(fault, remedy, member)
+        return value
+
+    @field_validator("state", "dns")
+    @classmethod
+    def _traffic_only(cls, value: Any, info: ValidationInfo) -> Any:
+        state, certs = info.data.get("state", value), info.data.get("certs")
+        if isinstance(state, StateConfig) and state.sources:
+            if value is not state and value.listen:
+                refuse("is named, and a gateway apart has no zones", "remove it", "listen")
+            if certs and certs.authorities:
+                fault = "stands beside certs.authorities, and a gateway apart orders nothing"
+                refuse(fault, "give it certificates as [[certs.files]]", "from")
+        return value
+
+    @field_validator("identity")
+    @classmethod
+    def _certified(cls, value: IdentityConfig, info: ValidationInfo) -> IdentityConfig:
+        listen = info.data.get("listen")
+        if listen and listen.links is not None and value.seed_file is None:
+            refuse(
+                "needs seed_file, since listen.links speaks TLS by the cluster's key",
+                "run `smartgw keygen cluster.seed` and name the file here, or remove listen.links",
+            )
+        return value
+
+    @field_validator("peers")
+    @classmethod
+    def _known_by_a_key(cls, value: PeersConfig, info: ValidationInfo) -> PeersConfig:
+        identity = info.data.get("identity")
+        if (value.file or value.validators) and identity and identity.seed_file is None:
+            refuse(
+                "needs identity.seed_file, by which the other clusters know this one",
+                "run `smartgw keygen cluster.seed`, name the file under [identity], and list its "
+                "public key in the directory",
+            )
+        return value
+
+    @field_validator("hostnames")
+    @classmethod
+    def _not_reserved(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        for name in value:
+            for base in info.data.get("base_domains", ()):
+                if name == base or f".{name}".endswith(f".verify.{base}"):
+                    refuse(
+                        f"{shown(name)} is reserved: apps' domains are proven there"
+                        if name != base
+                        else f"{shown(name)} is a base domain, not one hostname below it",
+                        f'write another label: "api.{base}"',
+                    )
+        return value

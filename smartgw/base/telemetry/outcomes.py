@@ -1,0 +1,99 @@
+"""What came of a request: one outcome of a closed set (contract 13.21)."""
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.errors import Reason
+
+if TYPE_CHECKING:
+    from smartgw.base.telemetry.counters import Counters
+
+
+class RequestOutcome(StrEnum):
+    """What came of a request."""
+
+    SERVED = "served"
+    APP_ERROR = "app_error"
+    """The app answered with a status of 500 and above."""
+    CLIENT_ERROR = "client_error"
+    UNAUTHORIZED = "unauthorized"
+    UNKNOWN = "unknown"
+    """No app has this hostname, or no catalogue this model."""
+    LIMITED = "limited"
+    """The caller is over its own limit or budget."""
+    SHED = "shed"
+    """The gateway or the hosts have no room."""
+    NO_CAPACITY = "no_capacity"
+    FAILED = "failed"
+    TIMED_OUT = "timed_out"
+    CANCELLED = "cancelled"
+    """The client left, or did not take its answer."""
+    OFF = "off"
+    NOT_READY = "not_ready"
+    """The gateway lacks what it takes to decide."""
+
+
+_REASONS: Final = {
+    RequestOutcome.CLIENT_ERROR: (
+        *(Reason.BAD_REQUEST, Reason.BAD_HOSTNAME, Reason.TARGET_TOO_LONG, Reason.HEAD_TOO_LARGE),
+        *(Reason.EXPECTATION_FAILED, Reason.VERSION_NOT_SUPPORTED, Reason.METHOD_NOT_ALLOWED),
+        *(Reason.REQUEST_TIMEOUT, Reason.MISDIRECTED, Reason.NO_SCOPE, Reason.RESERVED_PATH),
+        *(Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH, Reason.BODY_TOO_LARGE),
+        *(Reason.BAD_CALL, Reason.OVER_BUDGET, Reason.UNKNOWN_OPERATION, Reason.COMPRESSED_CALL),
+    ),
+    RequestOutcome.UNAUTHORIZED: (
+        *(Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED),
+        *(Reason.NOT_ALLOWED, Reason.ADDRESS_REFUSED, Reason.PASSWORD_REQUIRED),
+    ),
+    RequestOutcome.UNKNOWN: (
+        Reason.UNKNOWN_HOST,
+        Reason.MODEL_NOT_FOUND,
+        Reason.RESPONSE_NOT_FOUND,
+    ),
+    RequestOutcome.LIMITED: (Reason.RATE_LIMITED,),
+    RequestOutcome.SHED: (Reason.OVERLOADED, Reason.SATURATED),
+    RequestOutcome.NO_CAPACITY: (Reason.NO_UPSTREAM, Reason.RESPONSE_UNAVAILABLE),
+    RequestOutcome.FAILED: (
+        *(Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNPROVEN, Reason.UPSTREAM_RESET),
+        *(Reason.UPSTREAM_MALFORMED, Reason.UPGRADE_FAILED, Reason.UNRESOLVED_UPSTREAM),
+        *(Reason.PEER_UNREACHABLE, Reason.PEER_RESET, Reason.PEER_MALFORMED),
+        *(Reason.OWNER_UNCLEAR, Reason.FORWARD_REFUSED, Reason.LOOP_DETECTED),
+        *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.INTERNAL_ERROR),
+        Reason.PLUGIN_HEAD_TOO_LARGE,
+    ),
+    RequestOutcome.TIMED_OUT: (
+        *(Reason.CONNECT_TIMEOUT, Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_SILENT),
+        *(Reason.PEER_TIMEOUT, Reason.PEER_SILENT),
+    ),
+    RequestOutcome.CANCELLED: (Reason.CLIENT_STALLED,),
+    RequestOutcome.OFF: (Reason.APP_SUSPENDED, Reason.APP_RETIRED),
+    RequestOutcome.NOT_READY: (
+        *(Reason.NOT_READY, Reason.COUNTERS_UNAVAILABLE),
+        *(Reason.ISSUER_UNAVAILABLE, Reason.ACCESS_UNKNOWN),
+    ),
+    RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
+}
+OF_REASON: Final = {reason: outcome for outcome, some in _REASONS.items() for reason in some}
+"""The outcome of an answer or end of the gateway's own."""
+
+
+def outcome_of(status: int, reason: str | None) -> RequestOutcome:
+    """Return the outcome of a request.
+
+    `status` is the one that was sent, or 0. `reason` is that of an error of the gateway's own.
+    """
+    if reason is not None:
+        return OF_REASON[Reason(reason)]
+    if not status:
+        return RequestOutcome.CANCELLED
+    return RequestOutcome.APP_ERROR if status >= 500 else RequestOutcome.SERVED
+
+
+def totals(counters: "Counters") -> dict[str, int]:
+    """Return the number of finished requests by outcome."""
+    found = dict.fromkeys(map(str, RequestOutcome), 0)
+    for reason, count in counters.own_errors.items():
+        found[OF_REASON[reason]] += count
+    for digit, (count, refused) in enumerate(zip(counters.requests, counters.refused, strict=True)):
+        found[outcome_of(100 * digit, None)] += count - refused
+    return found

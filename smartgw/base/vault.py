@@ -1,0 +1,93 @@
+"""Encrypts the secrets in the shared state, each for one record (9.4).
+
+Write access to the shared state is not enough to read a secret or to move it to another record.
+"""
+
+from collections.abc import Iterable
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+from nacl.exceptions import CryptoError
+from nacl.secret import Aead
+
+from smartgw.base.settings.load import Settings
+from smartgw.features.tenants.records import Secret
+from smartgw_hosts import keyfile
+from smartgw_hosts.protocol.identity import Identity, decode64, encode64
+
+_CONTEXT: Final = b"smartgw/vault/v1"
+_ID_CHARACTERS: Final = 16
+
+
+class Locked(Exception):
+    """A secret that cannot be decrypted. The message has the reason and the remedy."""
+
+
+class Vault:
+    """Encrypts with the first of `keys`, and decrypts with any.
+
+    `key_id` is the id of the first key, `second` that of the second one, or None.
+    """
+
+    def __init__(self, keys: Iterable[Identity]) -> None:
+        # A signature is as secret as its key, and never one over anything else (RFC 8032).
+        self._boxes = {
+            key.public_key.key_id: Aead(blake2b(key.sign(_CONTEXT, b""), digest_size=32).digest())
+            for key in keys
+        }
+        self.key_id, *others = self._boxes
+        self.second = others[0] if others else None
+
+    def seal(self, record: str, secret: bytes) -> str:
+        """Encrypt a secret for the record with this name."""
+        sealed = self._boxes[self.key_id].encrypt(secret, record.encode())
+        return f"{self.key_id}{encode64(bytes(sealed))}"
+
+    def open(self, record: str, sealed: str) -> bytes:
+        """Decrypt a secret of this record. Raises Locked."""
+        key_id = sealed_by(sealed)
+        box = self._boxes.get(key_id)
+        if box is None:
+            raise Locked(
+                f"sealed by the key {key_id!a}, which this gateway does not have (it has "
+                f"{', '.join(self._boxes)}); name the same vault.key_file at all gateways"
+            )
+        try:
+            return box.decrypt(decode64(sealed[_ID_CHARACTERS:]), record.encode())
+        except (CryptoError, ValueError):
+            raise Locked("altered, or another record's") from None
+
+
+def sealed_by(sealed: str) -> str:
+    """Return the id of the key that has encrypted a secret."""
+    return sealed[:_ID_CHARACTERS]
+
+
+def reveal(vault: Vault | None, secrets: Iterable[Secret], name: str) -> str:
+    """Return the value of one of some secrets. Raises LookupError with the reason."""
+    secret = next((one for one in secrets if one.name == name), None)
+    if secret is None:
+        raise LookupError(f"there is no secret {name}")
+    if vault is None:
+        raise LookupError(f"secret {name} is sealed, and this gateway has no vault.key_file")
+    try:
+        return vault.open(secret.key, secret.sealed).decode()
+    except Locked as error:
+        raise LookupError(f"secret {name} is {error}") from None
+
+
+def make_vault(settings: Settings) -> Vault | None:
+    """Return the vault of a gateway, or None if it has no key that it shares with others.
+
+    Raises keyfile.KeyFileError.
+    """
+    paths = key_files(settings)
+    return Vault(map(keyfile.load, paths)) if paths else None
+
+
+def key_files(settings: Settings) -> list[Path]:
+    """Return the files of a gateway's encryption keys, the primary key first."""
+    vault = settings.vault
+    named = (vault.key_file or settings.identity.seed_file, vault.second_key_file)
+    return [path for path in named if path is not None]

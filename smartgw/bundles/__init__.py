@@ -1,1 +1,0 @@
-"""Bundles: the shared state in one signed file."""

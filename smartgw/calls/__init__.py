@@ -1,1 +1,0 @@
-"""Decides what the calls of an app cost (contract 14)."""

@@ -1,1 +1,0 @@
-"""Orders the certificates that all gateways share."""

@@ -1,0 +1,52 @@
+"""The option `--wait` of commands that write: which gateways have taken a change (16.4)."""
+
+import argparse
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from smartgw.cli.client import ApiEndpoint, endpoints
+from smartgw.cli.output import beside, plural, tell
+from smartgw.cli.parser import argument
+
+_USUAL: Final = 15
+"""Seconds. Gateways of older versions report only every ten."""
+
+
+def _seconds(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 60):
+        raise argparse.ArgumentTypeError(f"{text!r} is not 1 to 60")
+    return int(text)
+
+
+WAIT = (
+    argument("--wait", action="store_true", help="wait for all gateways; fail unless all take it"),
+    argument("--timeout", metavar="SECONDS", type=_seconds, help=f"of --wait (default: {_USUAL})"),
+)
+
+
+def patient(args: argparse.Namespace) -> tuple[list[ApiEndpoint], str]:
+    """Return the gateways with enough time for a write, and the query to add to its path."""
+    seconds = args.timeout or (_USUAL if args.wait else 0)
+    gateways = [replace(one, timeout=one.timeout + seconds) for one in endpoints(args)]
+    return gateways, f"?wait={seconds}" if seconds else ""
+
+
+def conclude(args: argparse.Namespace, written: Mapping[str, Any], lines: Iterable[str]) -> int:
+    """Print the result of a write and the gateways' answers, if any. Return the exit code."""
+    tell(written, (*lines, *_answers(written)), as_json=args.json)
+    return 1 if written.get("refused") or written.get("silent") else 0
+
+
+def _answers(written: Mapping[str, Any]) -> Iterator[str]:
+    if "acked" not in written:
+        return
+    acked, refused, silent = written["acked"], written["refused"], written["silent"]
+    everyone = plural(len(acked) + len(refused) + len(silent), "gateways")
+    yield f"in force at {len(acked)} of {everyone}"
+    for one in refused:
+        yield from beside("  refused  ", f"{one['gateway']}: {one['reason']}: {one['detail']}")
+    if silent:
+        yield from beside("  silent   ", ", ".join(silent))
+    if refused or silent:
+        yield "The change stays stored. See: smartgw gateways"

@@ -1,0 +1,1 @@
+"""The command table, and the commands that run a whole process."""

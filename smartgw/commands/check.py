@@ -1,0 +1,204 @@
+"""`smartgw check`: reports all errors of a configuration (11.5, 12.4).
+
+It also checks the enrolment file and the list of clusters, and tries the plugins in Python. It
+makes no connections.
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from smartgw.cli.output import WIDTH, packed, report
+from smartgw.cli.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import ConfigProblem, Settings
+
+HELP = "tell what is wrong with a configuration"
+EXAMPLES = """\
+Reads what `smartgw serve` would read: the file, then SMARTGW_* variables over it
+(SMARTGW_DEADLINES__HEAD=5 is head under [deadlines]; lists as a,b,c). Prints each fault as
+file:line: key: what is wrong; what would be right. Exit code 1 if there is one.
+
+examples:
+  smartgw check --config /etc/smartgw/smartgw.toml
+  SMARTGW_CONFIG=smartgw.toml smartgw check --json
+"""
+
+
+ARGUMENTS = (
+    argument(
+        "--config", metavar="FILE", type=Path, help="the TOML file (default: $SMARTGW_CONFIG)"
+    ),
+    argument("--json", action="store_true", help="JSON instead of text"),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    from smartgw.base.settings.load import ConfigError, load
+
+    problems: tuple[ConfigProblem, ...] = ()
+    summary: list[str] = []
+    settings = None
+    try:
+        settings = load(args.config, os.environ, thorough=True)
+    except ConfigError as error:
+        problems = error.problems
+    else:
+        hosts, problems = _enrolled(settings)
+        clusters, more = _listed(settings)
+        plugins, faults = _tried(settings)
+        problems += more + faults
+        summary = [*_summary(settings, hosts), *clusters, *plugins]
+    if args.json:
+        shown = settings.model_dump(mode="json") if settings and not problems else None
+        found = [asdict(problem) for problem in problems]
+        print(json.dumps({"ok": not problems, "problems": found, "settings": shown}))
+    elif problems:
+        report(map(str, problems), sys.stdout)
+        print(f"{len(problems)} problem{'s' * (len(problems) != 1)}", file=sys.stderr)
+    else:
+        report(summary, sys.stdout)
+    return 1 if problems else 0
+
+
+def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
+    """Return the number of enrolled hosts of this cluster, and the errors of the list."""
+    from smartgw.base.settings.load import ConfigProblem
+    from smartgw_hosts.protocol.enrolment import EnrolmentError
+    from smartgw_hosts.registry.enrolment_file import EnrolmentFile
+
+    file = settings.trust.file
+    if file is None:
+        return 0, ()
+    try:
+        enrolments = EnrolmentFile(file).current
+    except EnrolmentError as error:
+        remedy = "repair it; `smartgw keygen` prints entries that are right"
+        faults = [fault.removeprefix(f"{file}: ") for fault in error.problems]
+        return 0, tuple(ConfigProblem(str(file), "", None, fault, remedy) for fault in faults)
+    return sum(enrolment.cluster == settings.cluster for enrolment in enrolments), ()
+
+
+def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
+    """Return the lines about the clusters, and the errors of their file.
+
+    A missing file is no error, because a gateway starts without it (11.2).
+    """
+    from smartgw.base.settings.load import ConfigProblem
+    from smartgw.base.telemetry.problem import Subject, SubjectKind
+    from smartgw.control.health.texts import described
+    from smartgw.routing.clusters.view import ClusterView, Mode, directory_faults
+    from smartgw_hosts import keyfile
+    from smartgw_hosts.ownership.clusters import MAX_BYTES, ListRefused, parse
+
+    peers, seed = settings.peers, settings.identity.seed_file
+    if peers.validators:
+        return [f"  clusters   from {', '.join(peers.validators)}"], ()
+    if peers.file is None or seed is None:
+        return [], ()
+    try:
+        with peers.file.open("rb") as file:
+            found = parse(file.read(MAX_BYTES + 1), by_hand=True)
+    except OSError as error:
+        return [f"  clusters   {peers.file}: {error.strerror}; served alone until it is there"], ()
+    except ListRefused as error:
+        return [], (ConfigProblem(str(peers.file), "", None, str(error), "see docs/clusters.md"),)
+    view = ClusterView(Mode.FRESH if found.voters else Mode.UNKNOWN, settings.cluster, found)
+    lines = [f"  clusters   {peers.file}: {', '.join(found.voters) or 'none'}; epoch {found.epoch}"]
+    key = keyfile.load(seed).public_key
+    own = Subject(SubjectKind.CLUSTER, settings.cluster)
+    faults = directory_faults(view, key, str(peers.file), "")
+    lines += [f"  WARNING    {described(fault, own).message}" for fault in faults]
+    return lines, ()
+
+
+def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
+    """Run each plugin in Python with one request. Return lines about them, and their errors.
+
+    What it says of a request without its settings is no error.
+    """
+    from smartgw.base.settings.load import ConfigProblem
+
+    folder = settings.plugins.dir
+    if folder is None:
+        return [], ()
+    from smartgw.proxy.plugins.python.files import command
+
+    sample: dict[str, object] = {
+        **{"hook": "before_request", "method": "GET", "target": "/", "fields": "Host: localhost"},
+        **{"hostname": "localhost", "scheme": "http", "client": "127.0.0.1", "route": None},
+        **{"variables": {}, "settings": {}},
+    }
+    call = json.dumps(sample).encode() + b"\n"
+    lines, faults = [], []
+    for file in sorted(folder.glob("*.py")):
+        ran = subprocess.run(
+            command(file, settings.plugins), input=call, capture_output=True, timeout=60
+        )
+        *_, last = ("it says nothing", *ran.stderr.decode(errors="replace").split("\n")[:-1])
+        hooks, *results = [json.loads(line) for line in ran.stdout.splitlines()] or [[]]
+        if not hooks:
+            remedy = "define before_request, response or error"
+            faults.append(ConfigProblem(str(file), "", None, last, remedy))
+        else:
+            told = (
+                f"; tried without settings: {last}" if not results or "failed" in results[0] else ""
+            )
+            lines.append(f"  plugin     {file.name}: {', '.join(hooks)}{told}")
+    return lines, tuple(faults)
+
+
+def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
+    from smartgw.base.settings.core import ANY_ADDRESS
+    from smartgw.base.settings.values import split_host_port
+
+    yield f"ok: gateway {settings.gateway} of cluster {settings.cluster}"
+    yield from _beside("apps", [f"<label>.{domain}" for domain in settings.base_domains])
+    if settings.hostnames:
+        yield from _beside("api", settings.hostnames)
+    listen = settings.listen
+    listeners = [
+        *listen.http,
+        *(f"https {address}" for address in listen.https),
+        *(f"edge {address}" for address in listen.edge),
+        *(f"trusted {address}" for address in listen.trusted),
+        *([f"links {listen.links}"] if listen.links else []),
+        *(f"dns {address}" for address in settings.dns.listen),
+        f"internal {listen.internal}",
+    ]
+    yield from _beside("listens", listeners)
+    for address in settings.listen.trusted:
+        if split_host_port(address)[0] in ANY_ADDRESS:
+            text = f"listen.trusted is on every address: whoever reaches {address} is trusted"
+            yield from _beside("WARNING", [text])
+    yield from _beside("bus", settings.bus.servers)
+    if settings.store.servers:
+        yield from _beside("store", map(_without_credentials, settings.store.servers))
+    if settings.certs.authorities:
+        yield from _beside("acme", settings.certs.authorities)
+    if settings.certs.files:
+        yield from _beside("certs", [files.certificate for files in settings.certs.files])
+    yield from _beside("hosts in", settings.host_networks)
+    if settings.trust.mode == "first-use":
+        yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"
+    elif settings.trust.file is None:
+        yield "  trust      the hosts that `smartgw enrol` lists"
+    else:
+        yield f"  trust      {settings.trust.file}: {hosts} enrolled for this cluster"
+    yield f"  access log {settings.log.access}"
+
+
+def _without_credentials(url: str) -> str:
+    return re.sub(r"(?<=://).*@", "", url)
+
+
+def _beside(name: str, values: Iterable[object]) -> Iterator[str]:
+    return packed(f"  {name:<10} ", map(str, values), ", ", WIDTH)

@@ -1,0 +1,1 @@
+"""`smartgw demo`: gateways, hosts and apps on one machine."""

@@ -1,0 +1,62 @@
+"""The demo's private certificate authority, so that its apps work over HTTPS (contract 9.1, 12.2).
+
+It is kept for later demos, so that a browser has to trust it only once.
+"""
+
+import contextlib
+import shlex
+import time
+from pathlib import Path
+
+from smartgw.base.os.scratch import write_private
+from smartgw.commands.demo.cluster import BASE_DOMAIN
+
+_TRUST = """\
+#!/bin/sh
+# Has this machine trust the demo's authority. It can sign for {domain} only.
+set -e
+root={root}
+sudo=sudo
+[ "$(id -u)" != 0 ] || sudo=
+if command -v update-ca-certificates >/dev/null; then
+  $sudo cp "$root" /usr/local/share/ca-certificates/smartgw-demo.crt
+  $sudo update-ca-certificates
+elif command -v update-ca-trust >/dev/null; then
+  $sudo cp "$root" /etc/pki/ca-trust/source/anchors/smartgw-demo.crt
+  $sudo update-ca-trust
+fi
+# Chromium and Chrome have a store of their own.
+if command -v certutil >/dev/null; then
+  mkdir -p "$HOME/.pki/nssdb"
+  certutil -d "sql:$HOME/.pki/nssdb" -A -t C,, -n "smartgw demo" -i "$root"
+else
+  echo "for Chromium install certutil (libnss3-tools or nss-tools), then run this again"
+fi
+"""
+
+
+def root_certificate(folder: Path) -> Path:
+    """Return the file with the demo's root certificate."""
+    return folder / "ca.pem"
+
+
+def write_certificates(folder: Path) -> None:
+    """Create a certificate for all apps, and the authority if there is no valid one."""
+    # Late, for only this needs them.
+    from smartgw_certs.local import new_authority, read_authority
+
+    now = time.time()
+    root, key = root_certificate(folder), folder / "ca.key"
+    authority = None
+    with contextlib.suppress(OSError, ValueError):  # none yet, or it was tampered with
+        found = read_authority(root.read_bytes(), key.read_bytes())
+        authority = found if found.serves(now) else None
+    if authority is None:
+        authority = new_authority("Smart Gateway demo", BASE_DOMAIN, now)
+        write_private(key, authority.key.decode())
+    write_private(root, authority.root.decode())
+    chain, site_key = authority.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], now)
+    write_private(folder / "site.key", site_key.decode())
+    write_private(folder / "site.pem", chain.decode())
+    script = _TRUST.format(domain=BASE_DOMAIN, root=shlex.quote(str(root)))
+    write_private(folder / "trust.sh", script)

@@ -1,0 +1,185 @@
+"""Runs the demo's child processes, and ends them with the demo.
+
+If the demo is killed, the kernel kills its children (Linux). A guard process also kills their
+process groups, because the children may have started others.
+"""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from smartgw.commands.demo import forks
+
+GRACE = 3.0
+TAIL_LINES = 15
+TAIL_BYTES = 16 << 10
+
+
+class Died(Exception):
+    """A child ended before it was ready. The message has the end of its log."""
+
+
+class ProcessGuard:
+    """A forked process that kills the registered process groups when its parent has ended.
+
+    Create it before any thread, and `close` it after all children have ended.
+    """
+
+    def __init__(self) -> None:
+        read_end, self._pipe = os.pipe()
+        self._pid = os.fork()
+        if self._pid == 0:
+            try:
+                os.close(self._pipe)
+                _guard(read_end)
+            finally:
+                os._exit(0)
+        os.close(read_end)
+
+    def watch(self, group: int) -> None:
+        self._tell(b"+%d\n" % group)
+
+    def forget(self, group: int) -> None:
+        self._tell(b"-%d\n" % group)
+
+    def close(self) -> None:
+        os.close(self._pipe)
+        os.waitpid(self._pid, 0)
+
+    def _tell(self, line: bytes) -> None:
+        # Without a guard (someone killed it) the demo goes on; the kernel still ends children.
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._pipe, line)
+
+
+def _guard(pipe: int) -> None:
+    os.setsid()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    # It must not keep open what whoever reads the demo's output waits for the end of.
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for fd in (0, 1, 2):
+        os.dup2(nothing, fd)
+    text = b""
+    while data := os.read(pipe, 65536):
+        text += data
+    groups: set[int] = set()
+    for line in text.splitlines():
+        if line.startswith(b"+"):
+            groups.add(int(line[1:]))
+        else:
+            groups.discard(int(line[1:]))
+    for group in groups:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, signal.SIGKILL)
+
+
+class Child:
+    """A child in its own process group, so that Ctrl-C in the terminal does not reach it."""
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        log: Path,
+        guard: ProcessGuard,
+        env: Mapping[str, str],
+        *,
+        imported: bool = False,
+    ) -> None:
+        """`imported`: see `forks.start`."""
+        self.name = name
+        self.log = log
+        self._command = command
+        self._guard = guard
+        self._env = env
+        with open(log, "wb") as output:
+            self.pid = forks.start(command, env, output.fileno(), imported=imported)
+        guard.watch(self.pid)
+        self._code: int | None = None
+
+    def ended(self) -> bool:
+        """Return whether the child has ended. Then kill the rest of its process group."""
+        if self._code is not None:
+            return True
+        options = os.WEXITED | os.WNOHANG | os.WNOWAIT
+        if os.waitid(os.P_PID, self.pid, options) is None:
+            return False
+        # Before it is reaped, so that its number cannot be somebody else's already.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        self._guard.forget(self.pid)
+        return True
+
+    def again(self) -> "Child":
+        """Start the same child again with the same log."""
+        return Child(self.name, self._command, self.log, self._guard, self._env)
+
+    def killed(self) -> bool:
+        """Return whether the child has ended by SIGKILL."""
+        return self._code == -signal.SIGKILL
+
+    def ending(self) -> str:
+        """Return how the child ended."""
+        code = self._code or 0
+        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
+        return f"{self.name} {how}"
+
+    def report(self) -> str:
+        """Return how the child ended, with the end of its log."""
+        lines = tail(self.log)
+        if not lines:
+            return f"{self.ending()}; its log is empty ({self.log})"
+        return f"{self.ending()}; the end of {self.log}:\n{lines}"
+
+    def signal(self, number: signal.Signals) -> None:
+        if not self.ended():
+            os.kill(self.pid, number)
+
+
+def tail(path: Path) -> str:
+    """Return the last lines of a log, indented and without control characters."""
+    with open(path, "rb") as file:
+        file.seek(max(0, path.stat().st_size - TAIL_BYTES))
+        lines = file.read().decode("utf-8", "replace").splitlines()[-TAIL_LINES:]
+    shown = ("".join(char if char.isprintable() else "?" for char in line) for line in lines)
+    return "\n".join(f"    {line}" for line in shown)
+
+
+def wait_for(
+    ready: Callable[[], bool], children: Sequence[Child], seconds: float, what: str
+) -> None:
+    """Wait until `ready` returns true. Raises Died if a child ends or the time is over."""
+    deadline = time.monotonic() + seconds
+    while not ready():
+        for child in children:
+            if child.ended():
+                raise Died(child.report())
+        if time.monotonic() > deadline:
+            logs = "\n".join(
+                f"{child.log}:\n{tail(child.log) or '    it is empty'}" for child in children
+            )
+            raise Died(f"{what} not within {seconds:g} s; the ends of the logs:\n{logs}")
+        time.sleep(0.02)
+
+
+def end(children: Sequence[Child], impatient: Callable[[], bool], grace: float = GRACE) -> None:
+    """Send SIGTERM to all children, then SIGKILL after `grace` seconds, or at once if
+    `impatient`.
+    """
+    for child in children:
+        child.signal(signal.SIGTERM)
+        child.signal(signal.SIGCONT)
+    deadline = time.monotonic() + grace
+    while not all([child.ended() for child in children]):
+        if time.monotonic() > deadline or impatient():
+            break
+        time.sleep(0.01)
+    for child in children:
+        child.signal(signal.SIGKILL)
+    while not all([child.ended() for child in children]):
+        time.sleep(0.01)

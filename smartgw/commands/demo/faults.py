@@ -1,0 +1,323 @@
+"""`smartgw demo --fault ID`: causes one of ten faults in a running demo (contract 17.6).
+
+Each fault is a real one: processes are killed or slowed, ports taken, records and files changed.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, Final
+
+from smartgw.base.os.scratch import write_private
+from smartgw.cli.client import ApiEndpoint, ask, done
+from smartgw.cli.errors import CommandError
+from smartgw.commands.demo.cluster import BASE_DOMAIN
+
+REVIVED_SECONDS: Final = 30.0
+LIMITED_CLIENT: Final = "127.0.0.77"
+_DAY: Final = 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class BrokenDemo:
+    """A running demo. `facts` is the content of its demo.json."""
+
+    folder: Path
+    facts: Mapping[str, Any]
+
+    @property
+    def first(self) -> Mapping[str, Any]:
+        """The first cluster."""
+        return self.clusters[0]
+
+    @property
+    def clusters(self) -> list[Mapping[str, Any]]:
+        """All clusters."""
+        return list(self.facts["clusters"])
+
+    @property
+    def app(self) -> Mapping[str, Any]:
+        """The app that suffers."""
+        found: Mapping[str, Any] = self.facts["apps"][0]
+        return found
+
+    @property
+    def owner(self) -> Mapping[str, Any]:
+        """The cluster that owns it."""
+        return next(one for one in self.clusters if one["id"] == self.app["owner"])
+
+    def call(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, object] | None = None,
+        at: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Call the API of a cluster's gateway, by default the first. Raises CommandError."""
+        internal = (at or self.first)["internal"]
+        endpoint = ApiEndpoint(internal, self.facts["tokens"]["service"])
+        return done(ask(endpoint, method, path, body), (200, 201, 204))
+
+    @contextmanager
+    def without(self, *pids: int) -> Iterator[None]:
+        """Kill these processes, and have the demo start them again at the end."""
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        try:
+            yield
+        finally:
+            self.revive(pids)
+
+    def revive(self, pids: tuple[int, ...]) -> None:
+        """Have the demo start again what has ended, and wait until it has."""
+        os.kill(self.facts["pid"], signal.SIGUSR1)
+        deadline = time.monotonic() + REVIVED_SECONDS
+        # demo.json names other processes then.
+        while any(f" {pid}" in _text(self.folder) for pid in pids):
+            if time.monotonic() > deadline:
+                raise CommandError("the demo does not start again what was ended")
+            time.sleep(0.05)
+
+
+def _text(folder: Path) -> str:
+    try:
+        return (folder / "demo.json").read_text()
+    except FileNotFoundError:
+        return ""  # the demo has ended, and with it the fault
+
+
+# ---- the faults ----
+
+
+def _bus_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+    """Kill the NATS servers."""
+    return demo.without(*(cluster["pids"]["nats"] for cluster in demo.clusters))
+
+
+def _limiter_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+    """Kill the Valkey of one cluster."""
+    return demo.without(demo.first["pids"]["valkey"])
+
+
+def _cluster_unreachable(demo: BrokenDemo) -> AbstractContextManager[None]:
+    """Kill the gateway and the hosts of the cluster that owns an app."""
+    pids = demo.owner["pids"]
+    return demo.without(*pids["gateway"], *pids["hosts"].values())
+
+
+@contextmanager
+def _host_unproven(demo: BrokenDemo) -> Iterator[None]:
+    """Kill a host, and have another program take its port."""
+    host, pid = list(demo.owner["pids"]["hosts"].items())[-1]
+    address = str(demo.call("GET", f"/api/v3/hosts/{host}", at=demo.owner)["address"])
+    port = int(address.rpartition(":")[2])
+    # A killed host is noticed by its clients.
+    with _requests(demo, "127.0.0.78", 5.0, demo.owner), demo.without(pid):
+        server = _listen(port)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield
+        finally:
+            server.shutdown()
+            server.server_close()
+
+
+class _OtherProgram(BaseHTTPRequestHandler):
+    """Knows no POST, so it answers every challenge with 501."""
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Print nothing."""
+
+
+def _listen(port: int) -> ThreadingHTTPServer:
+    """Return a server at a port that was in use until now."""
+    deadline = time.monotonic() + 5
+    while True:
+        try:
+            return ThreadingHTTPServer(("127.0.0.1", port), _OtherProgram)
+        except OSError:  # the killed process still has it
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.01)
+
+
+@contextmanager
+def _clients_limited(demo: BrokenDemo) -> Iterator[None]:
+    """Send more requests from one address than its limit allows."""
+    refused = threading.Event()
+    with contextlib.ExitStack() as stack:
+        for _ in range(4):
+            stack.enter_context(_requests(demo, LIMITED_CLIENT, 50.0, refused=refused))
+        refused.wait()
+        yield
+
+
+@contextmanager
+def _app_slow(demo: BrokenDemo) -> Iterator[None]:
+    """Let a host run for a moment only, again and again, while clients use the app."""
+    pid = list(demo.owner["pids"]["hosts"].values())[-1]
+
+    def slow_down(stop: threading.Event) -> None:
+        # First the gateway has to know how fast the app usually is.
+        stop.wait(12)
+        while not stop.is_set():
+            os.kill(pid, signal.SIGSTOP)
+            stop.wait(0.9)
+            os.kill(pid, signal.SIGCONT)
+            time.sleep(0.03)
+
+    with contextlib.ExitStack() as stack:
+        for number in range(8):
+            stack.enter_context(_requests(demo, f"127.0.1.{number + 1}", 5.0, demo.owner))
+        stack.enter_context(_meanwhile(slow_down))
+        yield
+
+
+def _requests(
+    demo: BrokenDemo,
+    client: str,
+    rate: float,
+    cluster: Mapping[str, Any] | None = None,
+    refused: threading.Event | None = None,
+) -> AbstractContextManager[None]:
+    """Send so many requests a second to the app from an address. Set `refused` after a 429."""
+    address = (cluster or demo.first)["http"]
+
+    def send(stop: threading.Event) -> None:
+        connection = http.client.HTTPConnection(address, timeout=10, source_address=(client, 0))
+        while not stop.wait(1 / rate):
+            try:
+                connection.request("GET", "/echo", headers={"Host": demo.app["hostname"]})
+                response = connection.getresponse()
+                response.read()
+                if response.status == 429 and refused is not None:
+                    refused.set()
+            except (OSError, http.client.HTTPException):
+                connection.close()
+        connection.close()
+
+    return _meanwhile(send)
+
+
+@contextmanager
+def _meanwhile(run: Callable[[threading.Event], None]) -> Iterator[None]:
+    """Run a function in a thread, and set its event at the end."""
+    stop = threading.Event()
+    thread = threading.Thread(target=run, args=(stop,))
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+@contextmanager
+def _changed(path: Path, text: str, after: Callable[[], None] = lambda: None) -> Iterator[None]:
+    """Change a file, and restore it at the end. Call `after` each time."""
+    before = path.read_text()
+    write_private(path, text)
+    after()
+    try:
+        yield
+    finally:
+        write_private(path, before)
+        after()
+
+
+@contextmanager
+def _certificate_expiring(demo: BrokenDemo) -> Iterator[None]:
+    """Replace the certificate by one that ends in 9 days."""
+    from smartgw_certs.local import SITE_TERM, read_authority
+
+    authority = read_authority(
+        (demo.folder / "ca.pem").read_bytes(), (demo.folder / "ca.key").read_bytes()
+    )
+    signed_at = time.time() - SITE_TERM.total_seconds() + 9.5 * _DAY
+    chain, key = authority.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], signed_at)
+    with (
+        _changed(demo.folder / "site.key", key.decode()),
+        _changed(demo.folder / "site.pem", chain.decode()),
+    ):
+        yield
+
+
+@contextmanager
+def _domain_unproven(demo: BrokenDemo) -> Iterator[None]:
+    """Claim a domain, and set its TXT record at the wrong name."""
+    domain = "www.example.test"
+    claim = f"/api/v3/apps/{demo.app['app_id']}/domains/{domain}"
+    records = demo.call("PUT", claim, {})["expected"]
+    value = next(one["value"] for one in records if one["proof"] == "txt")
+    wrong = f"/api/v3/dns/zones/example.test/rrsets/{domain}./TXT"
+    demo.call("PUT", wrong, {"ttl": 5, "rdata": [json.dumps(value)]})
+    try:
+        demo.call("POST", f"{claim}/check")
+        yield
+    finally:
+        demo.call("DELETE", claim)
+        demo.call("DELETE", wrong)
+
+
+@contextmanager
+def _config_rejected(demo: BrokenDemo) -> Iterator[None]:
+    """Write a mistake into the configuration of a gateway, and have it read that."""
+    file = demo.folder / f"{demo.first['id']}-gateway.toml"
+    text = file.read_text().replace('"127.0.0.0/8"', '"127.0.0.0/88"')
+    (pid,) = demo.first["pids"]["gateway"]
+    with _changed(file, text, lambda: os.kill(pid, signal.SIGHUP)):
+        yield
+
+
+@contextmanager
+def _hostname_shadowed(demo: BrokenDemo) -> Iterator[None]:
+    """Set a TXT record at an app's hostname, beside the wildcard."""
+    record = f"/api/v3/dns/zones/{BASE_DOMAIN}/rrsets/{demo.app['hostname']}./TXT"
+    demo.call("PUT", record, {"ttl": 60, "rdata": ['"hello"']})
+    try:
+        yield
+    finally:
+        demo.call("DELETE", record)
+
+
+FAULTS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]] = {
+    "bus_down": _bus_down,
+    "host_unproven": _host_unproven,
+    "cluster_unreachable": _cluster_unreachable,
+    "limiter_down": _limiter_down,
+    "clients_limited": _clients_limited,
+    "certificate_expiring": _certificate_expiring,
+    "domain_unproven": _domain_unproven,
+    "app_slow": _app_slow,
+    "config_rejected": _config_rejected,
+    "hostname_shadowed": _hostname_shadowed,
+}
+"""By the id of the problem that `smartgw status` then shows."""
+
+
+def cause(fault: str, folder: Path, where: str) -> int:
+    """Cause a fault until Ctrl-C or SIGTERM, then repair it. `where` is the option for the folder.
+
+    Raises CommandError if no demo runs in the folder.
+    """
+    try:
+        facts = json.loads((folder / "demo.json").read_bytes())
+    except FileNotFoundError:
+        raise CommandError(f"no demo runs in {folder}; start one: smartgw demo") from None
+    stopped = threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopped.set())
+    with FAULTS[fault](BrokenDemo(folder, facts)):
+        print(f"{fault} is there. Look: smartgw status{where}. Ctrl-C repairs it.", flush=True)
+        stopped.wait()
+    print("repaired", flush=True)
+    return 0

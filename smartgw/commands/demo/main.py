@@ -1,0 +1,522 @@
+"""`smartgw demo`: runs whole clusters on this machine (contract 12.1, 12.2)."""
+
+import argparse
+import contextlib
+import fcntl
+import http.client
+import importlib
+import json
+import os
+import re
+import shlex
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib import resources
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from smartgw.base.os.scratch import write_private
+from smartgw.base.settings.values import split_host_port
+from smartgw.cli import progress
+from smartgw.cli.client import ApiEndpoint, Unreachable, ask
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument, between
+from smartgw.commands.demo.authority import root_certificate, write_certificates
+from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_for
+from smartgw.commands.demo.cluster import (
+    APPS,
+    BASE_DOMAIN,
+    BLOG_RULES,
+    CATALOGUE,
+    CATALOGUE_RECORD,
+    CHAT,
+    CHAT_RECORD,
+    CLUSTER_IDS,
+    LAPTOP,
+    LAPTOP_APP,
+    ORIGINS,
+    ClusterLayout,
+    fresh_key,
+    plan,
+    write_directory,
+)
+from smartgw.commands.demo.domain import add_own_domain
+from smartgw.commands.demo.faults import FAULTS, cause
+from smartgw.commands.demo.introduction import introduction
+from smartgw.commands.demo.issuer import write_issuer
+from smartgw.commands.host.join import STARTED_AS
+from smartgw.proxy.auth.api_keys import id_in
+from smartgw_hosts.ownership.formula import owner
+
+HELP = "run clusters of gateway, bus and hosts on this machine, to try them"
+EXAMPLES = """\
+Everything listens on loopback only. Ctrl-C ends it and leaves no process and no port behind;
+keys, configurations, logs and demo.json are in the folder.
+
+examples:
+  smartgw demo
+  smartgw demo --clusters 1 --hosts 3 --port 8088
+  smartgw demo --fault bus_down            beside a running demo
+"""
+
+MAX_HOSTS = 50
+START_SECONDS = 120.0
+ATTEMPTS = 3
+LOCK_SECONDS = 3.0
+_KEY_FILE, _KEY_FIELD = "chat.header", "X-Api-Key"
+"""The field that opens the demo's model, for `curl -H @FILE`."""
+_SERVES = re.compile(rb"Server is ready|Ready to accept")
+"""What a bus and a store log when they serve."""
+
+
+class Interrupted(Exception):
+    """A signal arrived before the demo was ready."""
+
+
+class Signals:
+    """Counts the signals that end the demo. `revive` is set by SIGUSR1."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.revive = False
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, self._count)
+        signal.signal(signal.SIGUSR1, self._revive)
+
+    def _count(self, number: int, frame: FrameType | None) -> None:
+        self.count += 1
+
+    def _revive(self, number: int, frame: FrameType | None) -> None:
+        self.revive = True
+
+    def check(self) -> None:
+        if self.count:
+            raise Interrupted
+
+
+class Running:
+    """The running clusters and their processes by name.
+
+    `stores` has the buses and stores, `programs` the gateways and hosts.
+    """
+
+    def __init__(self, clusters: Sequence[ClusterLayout], guard: ProcessGuard) -> None:
+        self.clusters = clusters
+        self.tokens: dict[str, str] = {}
+        self.stores: dict[str, Child] = {}
+        self.programs: dict[str, Child] = {}
+        self._guard = guard
+        # What configures the gateway of this shell is not the demo's.
+        self._env = {k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")}
+
+    def children(self) -> list[Child]:
+        return [*self.programs.values(), *self.stores.values()]
+
+    def start(self, signals: Signals) -> None:
+        """Start everything. After Died or Interrupted, call `stop` for the processes that run."""
+        progress.show("starting buses and stores ...")
+        for cluster in self.clusters:
+            cluster.write_files(self.clusters)
+        write_directory(self.clusters)
+        write_certificates(self.clusters[0].folder)
+        self.tokens = write_issuer(self.clusters[0].folder)
+        for cluster in self.clusters:
+            for name, command in (
+                (f"{cluster.cluster_id}-nats", cluster.nats_command()),
+                (f"{cluster.cluster_id}-valkey", cluster.valkey_command()),
+            ):
+                self.stores[name] = self._child(cluster, name, command)
+        # While they start: what gateways and hosts need is imported once for all of them.
+        importlib.import_module("smartgw.app")
+        importlib.import_module("smartgw.commands.demo.app")
+        logs = [child.log for child in self.stores.values()]
+        self._wait(signals, lambda: all(_SERVES.search(log.read_bytes()) for log in logs))
+        progress.show("starting gateways ...")
+        for cluster in self.clusters:
+            name = f"{cluster.cluster_id}-gateway"
+            command = cluster.gateway_command()
+            self.programs[name] = self._child(cluster, name, command, imported=True)
+        # A gateway that was not yet listening would hear of a host at its next heartbeat only.
+        self._wait(signals, lambda: all(_listens(cluster) for cluster in self.clusters))
+        progress.show("starting hosts, and proving their keys ...")
+        for cluster in self.clusters:
+            for host_id in cluster.host_ids:
+                command = cluster.host_command(host_id, self.clusters)
+                self.programs[host_id] = self._child(cluster, host_id, command, imported=True)
+        self._wait(signals, lambda: all(_ready(cluster) for cluster in self.clusters))
+        self._wait(signals, lambda: _registered(self.clusters[0], self.tokens["service"]))
+        self._wait(signals, lambda: all(_resolves(cluster) for cluster in self.clusters))
+        self._wait(signals, lambda: self._keeps_key() or self._makes_key())
+        # Any gateway may pass a request on to any other, so apps are asked when all are ready.
+        self._wait(signals, self._serves)
+
+    def add_extras(self) -> bool:
+        """Add a host that dials its gateway, and a custom domain. Nobody waits for them.
+
+        Return False while the gateway takes no writes.
+        """
+        cluster = self.clusters[0]
+        if not _is_set(cluster, b"smartgw_state_followed"):
+            return False
+        gateway = ApiEndpoint(cluster.internal, self.tokens["service"])
+        enrolled = {"key": fresh_key(cluster.seed(LAPTOP)).text, "apps": [LAPTOP_APP]}
+        path = f"/api/v3/enrolments/{cluster.cluster_id}/{LAPTOP}"
+        with contextlib.suppress(Unreachable):
+            ask(gateway, "PUT", path, enrolled)
+            command = cluster.laptop_command()
+            self.programs[LAPTOP] = self._child(cluster, LAPTOP, command, imported=True)
+        add_own_domain(gateway, APPS[0])
+        return True
+
+    def _serves(self) -> bool:
+        """Return whether every app responds, or is still suspended from an earlier demo."""
+        return all(
+            _opens_model(cluster, self.tokens["key"])
+            and all(_answers(cluster, app_id) for app_id in APPS)
+            for cluster in self.clusters
+        )
+
+    def _keeps_key(self) -> bool:
+        """Take the key of the last demo, if it still opens the model.
+
+        A new one is a write, and buses that start again take up to 9 s to elect their leaders.
+        """
+        try:
+            field = (self.clusters[0].folder / _KEY_FILE).read_text()
+        except (OSError, ValueError):
+            return False
+        key = field.removeprefix(f"{_KEY_FIELD}: ").strip()
+        if id_in(key) is None or not _opens_model(self.clusters[0], key):
+            return False
+        self.tokens["key"] = key
+        return True
+
+    def _makes_key(self) -> bool:
+        """Register the demo's model, and make a key for it. Return whether that worked."""
+        gateway = ApiEndpoint(self.clusters[0].internal, self.tokens["service"])
+        wanted = {"apps": [CHAT], "labels": {"of": "demo"}}
+        try:
+            made = [
+                ask(gateway, "PUT", f"/api/v3/apps/{app_id}", record, {"If-None-Match": "*"})
+                for app_id, record in ((CHAT, CHAT_RECORD), (CATALOGUE, CATALOGUE_RECORD))
+            ]
+            key = ask(gateway, "POST", "/api/v3/keys", wanted)
+        except Unreachable:
+            return False
+        if key.status != 201 or any(answer.status not in (201, 412) for answer in made):
+            return False
+        self.tokens["key"] = key.body["key"]
+        return True
+
+    def revive(self) -> list[Child]:
+        """Restart the processes that have ended, and return them."""
+        revived = []
+        for group in (self.stores, self.programs):
+            for name, child in group.items():
+                if child.ended():
+                    group[name] = child.again()
+                    revived.append(group[name])
+        return revived
+
+    def stop(self, signals: Signals) -> None:
+        """Stop the hosts and gateways first, then the buses, so that hosts can announce that they
+        leave.
+        """
+        so_far = signals.count
+        for group in (self.programs, self.stores):
+            end(list(group.values()), lambda: signals.count > so_far)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the content of demo.json (contract 12.2)."""
+        return {
+            "pid": os.getpid(),
+            "base_domain": BASE_DOMAIN,
+            "clusters": [
+                {
+                    "id": cluster.cluster_id,
+                    "http": cluster.http,
+                    "https": cluster.https,
+                    "internal": cluster.internal,
+                    "api_hostname": cluster.api_hostname,
+                    "nats": cluster.nats,
+                    "valkey": cluster.valkey,
+                    "dns": cluster.dns,
+                    "pids": {
+                        "gateway": [self.programs[f"{cluster.cluster_id}-gateway"].pid],
+                        "nats": self.stores[f"{cluster.cluster_id}-nats"].pid,
+                        "valkey": self.stores[f"{cluster.cluster_id}-valkey"].pid,
+                        "hosts": {
+                            host_id: self.programs[host_id].pid for host_id in cluster.host_ids
+                        },
+                    },
+                }
+                for cluster in self.clusters
+            ],
+            "apps": [
+                {
+                    "app_id": app_id,
+                    "hostname": f"{app_id}.{BASE_DOMAIN}",
+                    "owner": owner(app_id, (cluster.cluster_id for cluster in self.clusters)),
+                }
+                for app_id in APPS
+            ],
+            "tokens": self.tokens,
+            "ca": str(root_certificate(self.clusters[0].folder)),
+        }
+
+    def tell(self, folder: Path) -> None:
+        """Write demo.json, the field that opens the demo's model, and rules to try."""
+        write_private(folder / "demo.json", json.dumps(self.describe(), indent=2) + "\n")
+        write_private(folder / _KEY_FILE, f"{_KEY_FIELD}: {self.tokens['key']}\n")
+        rules = resources.files("smartgw.commands.demo") / "canary.toml"
+        write_private(folder / rules.name, rules.read_text())
+
+    def _child(
+        self, cluster: ClusterLayout, name: str, command: Sequence[str], *, imported: bool = False
+    ) -> Child:
+        """Create a child process. `name` must be unique, and is also the name of its log."""
+        log = cluster.folder / f"{name}.log"
+        return Child(name, command, log, self._guard, self._env, imported=imported)
+
+    def _wait(self, signals: Signals, ready: Callable[[], bool]) -> None:
+        def checked() -> bool:
+            signals.check()
+            return ready()
+
+        wait_for(checked, self.children(), START_SECONDS, "an answer of every app")
+
+
+def _is_set(cluster: ClusterLayout, gauge: bytes) -> bool:
+    """Return whether a gauge of the gateway is 1."""
+    answer = _get(cluster.internal, "localhost", "/metrics")
+    return answer is not None and b"\n%b 1\n" % gauge in answer
+
+
+def _listens(cluster: ClusterLayout) -> bool:
+    """Return whether the gateway is connected to the bus."""
+    return _is_set(cluster, b"smartgw_bus_connected")
+
+
+def _ready(cluster: ClusterLayout) -> bool:
+    """Return whether the gateway is ready and all hosts are healthy."""
+    if _get(cluster.internal, "localhost", "/readyz") is None:
+        return False
+    answer = _get(cluster.internal, "localhost", "/api/v3/discovery/hosts")
+    hosts = json.loads(answer)["hosts"] if answer else []
+    healthy = {host["host_id"] for host in hosts if host["state"] == "healthy"}
+    return healthy.issuperset(cluster.host_ids)
+
+
+def _registered(cluster: ClusterLayout, token: str) -> bool:
+    """Register the demo's apps and the addresses of their hostnames. Return whether that worked.
+
+    Settings of apps from an earlier demo stay.
+    """
+    gateway = ApiEndpoint(cluster.internal, token)
+    decided = {"origins": list(ORIGINS)}
+    try:
+        known = all(ask(gateway, "GET", f"/api/v3/apps/{app_id}").status == 200 for app_id in APPS)
+        if known and _resolves(cluster):
+            return True
+        answers = [
+            ask(gateway, "PUT", f"/api/v3/apps/{app_id}", decided, {"If-None-Match": "*"})
+            for app_id in APPS
+        ]
+        if all(answer.status == 201 for answer in answers):
+            ask(gateway, "PUT", "/api/v3/apps/blog/rules", BLOG_RULES, {"If-None-Match": "*"})
+        there = {"addresses": ["127.0.0.1"]}
+        named = ask(gateway, "PUT", "/api/v3/dns/app-wildcards", there)
+    except Unreachable:
+        return False
+    return named.status == 200 and all(answer.status in (201, 412) for answer in answers)
+
+
+def _resolves(cluster: ClusterLayout) -> bool:
+    """Return whether the DNS server answers for an app's hostname."""
+    name = b"".join(bytes((len(x),)) + x.encode() for x in (APPS[0], *BASE_DOMAIN.split(".")))
+    query = b"\0\1\0\0\0\1\0\0\0\0\0\0%b\0\0\1\0\1" % name
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(0.5)
+        try:
+            sock.connect(split_host_port(cluster.dns))
+            sock.send(query)
+            answer = sock.recv(512)
+        except OSError:
+            return False
+    return answer[3] & 0xF == 0 and answer[7] == 1
+
+
+def _opens_model(cluster: ClusterLayout, key: str) -> bool:
+    return _ask(cluster.http, f"{CHAT}.{BASE_DOMAIN}", "/v1/models", {_KEY_FIELD: key})[0] == 200
+
+
+def _answers(cluster: ClusterLayout, app_id: str) -> bool:
+    status, body = _ask(cluster.http, f"{app_id}.{BASE_DOMAIN}", "/echo")
+    return status == 200 or any(b'"%b"' % off in body for off in (b"app_suspended", b"app_retired"))
+
+
+def _get(address: str, hostname: str, path: str) -> bytes | None:
+    """Return the body of a 200 response, else None."""
+    status, body = _ask(address, hostname, path)
+    return body if status == 200 else None
+
+
+def _ask(
+    address: str, hostname: str, path: str, fields: Mapping[str, str] | None = None
+) -> tuple[int, bytes]:
+    """Return status and body of a GET. The status is 0 without a response."""
+    # Not as whoever tries the demo, whose limit has just begun to count.
+    own = ("127.0.0.88", 0) if sys.platform == "linux" else None
+    connection = http.client.HTTPConnection(address, timeout=3.0, source_address=own)
+    try:
+        connection.request("GET", path, headers={"Host": hostname, **(fields or {})})
+        response = connection.getresponse()
+        return response.status, response.read()
+    except (OSError, http.client.HTTPException):
+        return 0, b""
+    finally:
+        connection.close()
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.fault is not None:
+        return cause(args.fault, args.dir, _where(args))
+    signals = Signals()
+    folder = args.dir.absolute()
+    with _folder(folder):
+        # Forked before anything else, and holding the folder's lock until it has cleaned up.
+        guard = ProcessGuard()
+        running: Running | None = None
+        try:
+            for attempt in range(ATTEMPTS):
+                running = Running(plan(args.clusters, args.hosts, args.port, folder), guard)
+                try:
+                    running.start(signals)
+                    break
+                except Died as died:
+                    # Someone took a port between the choice and the start.
+                    taken = "address already in use" in str(died).lower()
+                    if not taken or attempt == ATTEMPTS - 1:
+                        raise CommandError(f"cannot start: {died}") from None
+                    running.stop(signals)
+            progress.clear()
+            assert running is not None
+            running.tell(folder)
+            if args.json:
+                print(json.dumps(running.describe()))
+            else:
+                print("\n".join(_introduction(running, args)))
+            print("READY", flush=True)
+            _watch(running, signals, folder)
+        except Interrupted:
+            return 1
+        except FileNotFoundError as error:
+            raise CommandError(str(error)) from None
+        finally:
+            progress.clear()
+            (folder / "demo.json").unlink(missing_ok=True)
+            if running is not None:
+                running.stop(signals)
+            guard.close()
+    return 0
+
+
+@contextlib.contextmanager
+def _folder(folder: Path) -> Iterator[None]:
+    """Create the demo's folder, and lock it for this demo."""
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise CommandError(f"{folder} cannot be used: {error.strerror}; choose a --dir") from None
+    try:
+        deadline = time.monotonic() + LOCK_SECONDS
+        while True:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                # The guard of a demo that was killed a moment ago is still at work.
+                if time.monotonic() > deadline:
+                    raise CommandError(
+                        f"a demo is running in {folder}; end it, or choose another --dir"
+                    ) from None
+                time.sleep(0.05)
+        for left in ("demo.json", *(path.name for path in folder.glob("*.new"))):
+            (folder / left).unlink(missing_ok=True)
+        yield
+    finally:
+        os.close(lock)
+
+
+def _watch(running: Running, signals: Signals, folder: Path) -> None:
+    """Wait for a signal. Report each process that ends, and restart them only on request."""
+    told: set[Child] = set()
+    whole = False
+    while not signals.count:
+        whole = whole or running.add_extras()
+        if signals.revive:
+            signals.revive = False
+            if revived := running.revive():
+                running.tell(folder)
+                names = ", ".join(f"{child.name} ({child.pid})" for child in revived)
+                print(f"started again: {names}", flush=True)
+        for child in running.children():
+            if child not in told and child.ended():
+                told.add(child)
+                # Its log would scroll the introduction away, and says nothing about a kill.
+                again = f"{child.ending()}; to start it again: kill -USR1 {os.getpid()}"
+                print(again if child.killed() else child.report(), file=sys.stderr, flush=True)
+        time.sleep(0.1)
+
+
+def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
+    started_as = os.environ.get(STARTED_AS)
+    command = f"{started_as} smartgw" if started_as else "smartgw"
+    # Those that somebody types; what else moved is in demo.json, where `smartgw` finds it.
+    first = running.clusters[0]
+    typed = first.http, first.https, first.internal, first.nats
+    moved = [pair for pair in first.taken if f"127.0.0.1:{pair.used}" in typed]
+    if moved:
+        yield "Ports are taken: using " + ", ".join(f"{one.used} for {one.wanted}" for one in moved)
+    yield from introduction(
+        running.describe(), args.dir.absolute(), os.getpid(), command, _where(args)
+    )
+
+
+def _where(args: argparse.Namespace) -> str:
+    """Return the option for the demo's folder after a space, or nothing for the usual one."""
+    return "" if args.dir == Path(".demo") else f" --dir {shlex.quote(str(args.dir))}"
+
+
+ARGUMENTS = (
+    argument(
+        "--clusters",
+        type=between(1, len(CLUSTER_IDS)),
+        default=3,
+        help="how many clusters, each with its own bus and gateway: 1 to "
+        f"{len(CLUSTER_IDS)} (default: 3)",
+    ),
+    argument("--hosts", type=between(1, MAX_HOSTS), default=2, help="hosts a cluster (default: 2)"),
+    argument(
+        "--port",
+        type=between(0, 65535),
+        default=8080,
+        help="HTTP port of the first gateway; further gateways count up from it. HTTPS moves with "
+        "it: 21080 gives 21443. A port in use is replaced by a free one; 0 picks free ports for "
+        "everything (default: 8080)",
+    ),
+    argument("--dir", type=Path, default=Path(".demo"), help="the demo's folder (default: .demo)"),
+    argument(
+        "--fault",
+        choices=sorted(FAULTS),
+        metavar="ID",
+        help="cause a fault in the running demo until Ctrl-C, to see what `smartgw status` says: "
+        f"{', '.join(sorted(FAULTS))}",
+    ),
+    argument("--json", action="store_true", help="print demo.json, then READY"),
+)

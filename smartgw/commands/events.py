@@ -1,0 +1,80 @@
+"""`smartgw events`: shows what has changed at the gateways (contract 17.11)."""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    ask,
+    ask_each,
+    done,
+    endpoints,
+    name_silent,
+)
+from smartgw.cli.output import beside, clean, width
+from smartgw.cli.parser import argument
+
+HELP = "show what has changed: hosts, problems, reloads, and who changed what"
+EXAMPLES = f"""\
+Each gateway keeps its last 1,000 events. With several gateways all are asked.
+
+{WHERE}
+examples:
+  smartgw events
+  smartgw events --follow
+"""
+FOLLOW_SECONDS = 1.0
+
+ARGUMENTS = (
+    argument("--follow", action="store_true", help="go on with new events, until Ctrl-C"),
+    *GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    last: dict[str, int] = {}
+    code = _show(gateways, last, as_json=args.json)
+    try:
+        while args.follow:
+            time.sleep(FOLLOW_SECONDS)
+            _show(gateways, last, as_json=args.json, again=True)
+    except KeyboardInterrupt:
+        return 0
+    return code
+
+
+def _show(
+    gateways: Sequence[ApiEndpoint], last: dict[str, int], *, as_json: bool, again: bool = False
+) -> int:
+    """Print the events after the `last` ones, and update these."""
+
+    def asked(gateway: ApiEndpoint) -> dict[str, Any]:
+        after = last.get(gateway.address, 0)
+        found: dict[str, Any] = done(ask(gateway, "GET", f"/api/v3/events?after={after}"))
+        return found
+
+    found = ask_each(gateways, asked)
+    events = []
+    for gateway in found:
+        for event in gateway.get("events", ()):
+            last[gateway["endpoint"]] = event["number"]
+            # Each gateway also knows the changes of the others.
+            if len(gateways) == 1 or event["kind"] != "elsewhere":
+                events.append({**event, "gateway": gateway["endpoint"]})
+    for event in sorted(events, key=lambda event: str(event["time"])):
+        if as_json:
+            print(json.dumps(event))
+            continue
+        head = f"{event['time'][:19].replace('T', ' ')}  "
+        where = f"{event['gateway']}  " if len(gateways) > 1 else ""
+        for line in beside(head, clean(f"{where}{event['text']}"), width()):
+            print(line)
+    sys.stdout.flush()
+    return 0 if again else name_silent("events", found)

@@ -1,0 +1,1 @@
+"""`smartgw host`: the sidecar that announces an app and forwards requests to it."""

@@ -1,0 +1,412 @@
+"""`smartgw host --check`: tries each step to a working host (contract 17.31).
+
+It announces the host and lets it leave again. If this host is already running, it checks that one,
+because a second start would replace it.
+"""
+
+import argparse
+import asyncio
+import errno
+import http.client
+import json
+import os
+import socket
+import ssl
+import sys
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, aclosing, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from smartgw.cli.client import ApiEndpoint, Unreachable, ask
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, folded, width
+from smartgw.commands.host import join
+from smartgw_hosts import keyfile
+from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.bus.client import BusAway
+from smartgw_hosts.bus.user_key import user_key
+from smartgw_hosts.challenge_watch import FIRST_SECONDS
+from smartgw_hosts.pinned_tls import key_hash
+from smartgw_hosts.protocol import challenge
+from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.protocol.enrolment import enrolment_entry
+from smartgw_hosts.sidecar.checks import health_failure, host_header_advice
+from smartgw_hosts.sidecar.deployments import ANY
+from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
+from smartgw_hosts.sidecar.provider import Provider, unverified_tls
+from smartgw_hosts.sidecar.server import Sidecar
+from smartgw_hosts.sidecar.upstream import TRUST_REMEDY, AppPool, KeyMismatch, speaks_http2
+
+BUS_SECONDS = 7.0
+"""For the first connection to the bus: one attempt may take 6 s."""
+HEARD_SECONDS = 3.0
+"""Until a gateway knows of an announcement, and the host of the list of clusters."""
+_LOOK_SECONDS = 0.05
+_NOT_TRUSTED = ("not_enrolled", "wrong_cluster", "expired_enrolment", "key_changed")
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The result of a step. It failed if there is a remedy."""
+
+    name: str
+    text: str
+    remedy: str = ""
+
+
+Parts = Callable[[], tuple[HostAgent, Sidecar]]
+
+
+async def check(args: argparse.Namespace, parts: Parts, member: join.Member | None) -> int:
+    """Check a host that listens. Return the exit code."""
+    return await tell(_Check(args, member).steps(parts), as_json=args.json)
+
+
+async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
+    """Print one line for each step, up to the first failure. Return the exit code."""
+    async with aclosing(results) as steps:
+        async for step in steps:
+            if as_json:
+                facts = {"step": step.name, "ok": not step.remedy, "text": step.text}
+                print(json.dumps(facts | {"remedy": step.remedy or None}), flush=True)
+            else:
+                print("\n".join(_lines(step)), flush=True)
+            if step.remedy:
+                return 1
+    return 0
+
+
+def _lines(step: CheckResult) -> Iterator[str]:
+    """Yield a step and its remedy. A terminal gets them wrapped, but for an entry to copy."""
+    head = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
+    columns = width() if sys.stdout.isatty() else sys.maxsize
+    yield from beside(head, step.text, columns)
+    if step.remedy:
+        advice, _, entry = step.remedy.rstrip().partition("\n\n")
+        yield ""
+        for line in advice.splitlines():
+            yield from folded(line, columns)
+        yield from ("", entry) if entry else ()
+
+
+class _Check:
+    """The steps in order."""
+
+    def __init__(self, args: argparse.Namespace, member: join.Member | None) -> None:
+        self._args = args
+        self._demo = member.demo if member else demo_of(args.cluster)
+        own = self._demo and self._demo.cluster(args.cluster)
+        self._gateways: Sequence[ApiEndpoint] = (
+            [own.gateway] if own else [ApiEndpoint(url) for url in args.gateway or ()]
+        )
+
+    async def steps(self, parts: Parts) -> AsyncGenerator[CheckResult, None]:
+        """Yield the result of each step. The caller stops after the first failure."""
+        args = self._args
+        for server in servers_of(args):
+            yield await check_app(server, http2=args.http2)
+        yield check_key(args)
+        try:
+            agent, sidecar = parts()
+        except OSError as error:
+            yield CheckResult(
+                "options", f"{error.filename}: {error.strerror}", "correct the file's name"
+            )
+            return
+        except ValueError as error:
+            yield CheckResult("options", str(error), "correct the option that names it")
+            return
+        async with AsyncExitStack() as stack:
+            try:
+                await stack.enter_async_context(sidecar)
+            except OSError as error:
+                yield await self._port_in_use(error)
+                stack.push_async_callback(agent.guard.stop)
+                agent.guard.start()
+                for step in await self._of_running_host():
+                    yield step
+            else:
+                yield CheckResult("port", f"free to listen on: {args.listen.authority}")
+                await stack.enter_async_context(agent)
+                async for step in self._of_new_host(agent):
+                    yield step
+            for app in args.app:
+                yield await self._owner(agent, app)
+
+    # ---- a host that is started for this ----
+
+    async def _of_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
+        args, bus = self._args, ", ".join(_without_user(url) for url in self._args.bus)
+        if not await _until(lambda: agent.bus_connected, BUS_SECONDS):
+            remedy = "start the bus, or name another: --bus, --bus-nkey, --bus-ca"
+            if "authorization violation" in agent.bus.fault.lower():
+                remedy = _authorization_fix(args.bus_nkey)
+            yield CheckResult("bus", agent.bus.fault or f"{bus} does not answer", remedy)
+            return
+        yield CheckResult("bus", f"connected: {bus}")
+        yield await self._announced(agent)
+        await _until(lambda: agent.responder.signed_at is not None, FIRST_SECONDS)
+        if agent.responder.signed_at is not None:
+            yield CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
+            yield CheckResult("challenged", f"this host has proved its key at {args.announce}")
+            return
+        host = await self._host_as_seen()
+        if host is not None:
+            for step in self._judged(host):
+                yield step
+            return
+        why, entry = agent.unchallenged()
+        text = f"no gateway has challenged this host for {FIRST_SECONDS:.0f} s"
+        yield CheckResult("enrolled", text, f"{why}\n\n{entry}")
+
+    async def _announced(self, agent: HostAgent) -> CheckResult:
+        """Check that the bus accepts the announcement, and that a gateway receives it if one can be
+        asked.
+        """
+        args = self._args
+        subject = f"smartgw.{args.cluster}.host.{args.id}.>"
+        try:
+            await agent.bus.ping()
+        except BusAway as error:
+            return CheckResult("announced", str(error), "see whether the bus is overloaded")
+        if agent.bus.fault:
+            remedy = f"let this host's user of the bus publish to {subject}"
+            return CheckResult("announced", agent.bus.fault, remedy)
+        deadline = time.monotonic() + HEARD_SECONDS
+        while self._gateways and await self._host_as_seen() is None:
+            if not await self._can_ask():
+                break
+            if time.monotonic() > deadline:
+                return CheckResult(
+                    "announced",
+                    f"the bus took it, and {self._gateways[0].address} knows no host {args.id}",
+                    "either that gateway is on another bus, or it refuses what this host says:"
+                    " `smartgw status --gateways` there counts refusals by reason",
+                )
+            await asyncio.sleep(_LOOK_SECONDS)
+        return CheckResult("announced", f"as {args.id}, for {', '.join(map(ascii, args.app))}")
+
+    # ---- a host that runs already ----
+
+    async def _port_in_use(self, error: OSError) -> CheckResult:
+        args = self._args
+        where = args.listen.authority
+        if error.errno == errno.EADDRINUSE and await asyncio.to_thread(self._is_this_host):
+            return CheckResult(
+                "port", f"{where} is this host's, which runs already: it is looked at"
+            )
+        text = error.strerror or str(error)
+        return CheckResult(
+            "port", f"{where}: {text}", "end what listens there, or choose another --listen"
+        )
+
+    def _is_this_host(self) -> bool:
+        """Challenge the program at this host's address, as a gateway does."""
+        args, identity = self._args, keyfile.load(self._args.key)
+        now_ms = time.time_ns() // 1_000_000
+        asked = challenge.Challenge(
+            os.urandom(challenge.NONCE_BYTES),
+            *("check", args.cluster, args.id, args.announce, identity.public_key, now_ms),
+        )
+        body = challenge.request(asked).partition(b"\r\n\r\n")[2]
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(args.listen.host, args.listen.host)
+        connection = http.client.HTTPConnection(host, args.listen.port, timeout=2)
+        try:
+            connection.request("POST", challenge.PATH.decode(), body)
+            answer = connection.getresponse()
+            return challenge.judge(asked, answer.status, answer.read(challenge.BODY_BYTES)).ok
+        except (OSError, http.client.HTTPException):
+            return False
+        finally:
+            connection.close()
+
+    async def _of_running_host(self) -> list[CheckResult]:
+        host = await self._host_as_seen()
+        unseen = CheckResult(
+            "enrolled",
+            "no gateway says what it thinks of the running host",
+            "see its log, which tells when no gateway challenges it; or end it and check again;"
+            " or run this where a gateway runs, as its user, with --gateway",
+        )
+        return [unseen] if host is None else self._judged(host)
+
+    # ---- what gateways say ----
+
+    async def _can_ask(self) -> bool:
+        """Return whether a gateway can be asked about hosts: that of a demo, or one on this
+        machine.
+        """
+        return any([await asyncio.to_thread(_tells, gateway) for gateway in self._gateways])
+
+    async def _host_as_seen(self) -> dict[str, Any] | None:
+        """Return the gateway's view of this host, or None."""
+        for gateway in self._gateways:
+            with suppress(Unreachable):
+                path = f"/api/v3/hosts/{self._args.id}"
+                answer = await asyncio.to_thread(ask, gateway, "GET", path)
+                if answer.status == 200 and isinstance(answer.body, dict):
+                    return answer.body
+        return None
+
+    def _judged(self, host: dict[str, Any]) -> list[CheckResult]:
+        """Return the gateway's view of this host as steps."""
+        args, reason = self._args, str(host["reason"])
+        told = f"the gateway says: {host['state']}, {reason}"
+        if host["detail"]:
+            told += f" ({host['detail']})"
+        if reason in _NOT_TRUSTED:
+            key = keyfile.load(args.key).public_key
+            entry = enrolment_entry(args.id, key, args.cluster, args.app)
+            return [CheckResult("enrolled", told, f"enrol it with this entry:\n\n{entry}")]
+        trusted = CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
+        if host["state"] == "healthy":
+            return [
+                trusted,
+                CheckResult("challenged", f"{args.id} has proved its key at {args.announce}"),
+            ]
+        remedy = (
+            f"see {reason.partition(':')[0]!r} in docs/hosts.md; gateways go to {args.announce}"
+        )
+        return [trusted, CheckResult("challenged", told, remedy)]
+
+    async def _owner(self, agent: HostAgent, app: str) -> CheckResult:
+        """Report the app's owner cluster, and whether that has a host."""
+        cluster, shown = self._args.cluster, ascii(app)[1:-1]
+        if self._args.gateway:
+            await _until(lambda: agent.owner_of(app) is not None, HEARD_SECONDS)
+        owner = agent.owner_of(app)
+        if owner is None:
+            return CheckResult("owner", f"of {shown} is not known here; --gateway names who knows")
+        if owner == cluster:
+            return CheckResult("owner", f"{cluster} owns {shown}: reads and writes come here")
+        there = self._demo and self._demo.cluster(owner)
+        if there and not await asyncio.to_thread(_has_host, there.gateway, app):
+            text = f"{owner} owns {shown} and has no healthy host for it, so writes get 503"
+            return CheckResult("owner", text, f"join that cluster: --cluster {owner}")
+        text = f"{owner} owns {shown}: its hosts there do the writes, this one stands in for reads"
+        return CheckResult("owner", text)
+
+
+def servers_of(args: argparse.Namespace) -> list[Provider]:
+    """Return the upstream options for the app and for each named `--deployment` server."""
+    app: Provider = args.provider
+    urls = [url for name, url in args.deployment or () if name != ANY]
+    return [app, *(app.for_server(read_app_address(url)) for url in urls)]
+
+
+async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
+    """Check that the app accepts connections and passes its health check."""
+    to = provider.address
+    pool = AppPool(to.host, to.port, provider=provider)
+    text = f"{to} takes connections"
+    try:
+        reader = asyncio.StreamReader()
+        transport, _protocol = await pool.dial(lambda: asyncio.StreamReaderProtocol(reader))
+        with closing(transport):
+            if http2 and not await speaks_http2(reader, transport):
+                remedy = "leave out --http2, or have the app speak it without TLS"
+                return CheckResult("app", f"{to} does not answer by HTTP/2", remedy)
+        if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
+            fix = "fix the app, or correct --upstream-check"
+            return CheckResult("app", f"{to} {failure.text}", fix)
+        # Not a failure, because the app may be configured to allow its public hostname.
+        if provider.probes_host_header and (
+            advice := await host_header_advice(pool.dial, provider)
+        ):
+            text += f", but {advice}"
+    except ssl.SSLCertVerificationError as error:
+        fault = f"{to} has no valid certificate ({error.verify_message})"
+        return CheckResult("app", fault, await _trust_remedy(to))
+    except KeyMismatch as error:
+        remedy = "if the key was replaced on purpose, update --upstream-key"
+        return CheckResult("app", f"{to} {error}", remedy)
+    except ssl.SSLError as error:
+        fault = f"the TLS handshake with {to} fails ({error.reason})"
+        return CheckResult("app", fault, f"if the app has no TLS, name http://{to.authority}")
+    except socket.gaierror as error:
+        fault = f"the hostname of {to} does not resolve ({error.strerror})"
+        return CheckResult("app", fault, "correct the URL, or add the hostname to DNS")
+    except PermissionError:
+        return CheckResult("app", f"permission denied for {to}", "give this user access to it")
+    except OSError:
+        return CheckResult(
+            "app", f"nothing takes connections at {to}", "start the app, or correct its URL"
+        )
+    return CheckResult("app", text)
+
+
+async def _trust_remedy(to: Address) -> str:
+    """Return how to trust the app's certificate, including the pin for the key it presents."""
+    key = None
+    with suppress(OSError):
+        async with asyncio.timeout(5):
+            _, writer = await asyncio.open_connection(to.host, to.port, ssl=unverified_tls())
+        if not writer.is_closing():
+            key = key_hash(writer.get_extra_info("ssl_object"))
+        writer.transport.abort()
+    if key is None:
+        return TRUST_REMEDY
+    return (
+        "if the certificate is for the hostname in the URL, name its CA with --upstream-ca; "
+        "otherwise, if you are sure that this server is your app, pin its key:\n\n"
+        f"--upstream-key {format_pinned_key(key)}"
+    )
+
+
+def check_key(args: argparse.Namespace) -> CheckResult:
+    """Check that the host's key can be read."""
+    try:
+        key = keyfile.load(args.key).public_key
+    except keyfile.KeyFileError as error:
+        return CheckResult("key", str(error), "name the key file of this host with --key")
+    return CheckResult("key", f"{args.key}: {key.text}")
+
+
+def demo_of(cluster_id: str) -> join.Demo | None:
+    """Return the local demo if it has this cluster, or None."""
+    with suppress(CommandError):
+        demo = join.find()
+        return demo if demo and demo.cluster(cluster_id) else None
+    return None
+
+
+def _tells(gateway: ApiEndpoint) -> bool:
+    with suppress(Unreachable):
+        return ask(gateway, "GET", "/api/v3/hosts?limit=1").status == 200
+    return False
+
+
+def _has_host(gateway: ApiEndpoint, app: str) -> bool:
+    """Return whether a gateway has a healthy host for an app, among its first thousand hosts."""
+    with suppress(Unreachable):
+        answer = ask(gateway, "GET", "/api/v3/hosts?limit=1000")
+        if answer.status == 200:
+            hosts = answer.body["hosts"]
+            return any(host["state"] == "healthy" and app in host["apps"] for host in hosts)
+    return False
+
+
+def _authorization_fix(seed_file: Path | None) -> str:
+    """Return what to do when NATS rejects the host's credentials."""
+    if seed_file is None:
+        return "NATS requires valid credentials: pass the host's NKey seed with --bus-nkey FILE"
+    return (
+        f"add this host's public NKey {user_key(seed_file)} to the users in nats.conf on every "
+        "NATS server, then reload the servers"
+    )
+
+
+def _without_user(url: str) -> str:
+    return url.rpartition("@")[2].rpartition("://")[2]
+
+
+async def _until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Wait for a condition, at most `seconds`. Return whether it is true."""
+    deadline = time.monotonic() + seconds
+    while True:
+        if condition() or time.monotonic() > deadline:
+            return condition()
+        await asyncio.sleep(_LOOK_SECONDS)

@@ -1,0 +1,384 @@
+"""Finds the missing options of `smartgw host` beside a running demo (contract 17.30).
+
+It names and registers the app, creates a key, and enrols it in the app's owner cluster. The
+demo.json must belong to this user. Requests go to loopback addresses only.
+"""
+
+import fcntl
+import ipaddress
+import json
+import os
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from smartgw.base.reserved_names import default_label
+from smartgw.cli.client import DEMO_FOLDER, ApiEndpoint, Unreachable, ask, ask_any, done, owner_of
+from smartgw.cli.credentials import MAX_DEMO, read_own
+from smartgw.cli.errors import CommandError
+from smartgw.features.apps.cli.apps import MEMBERS
+from smartgw_hosts import keyfile
+from smartgw_hosts.protocol.ids import check_id
+
+STARTED_AS = "RUN_STARTED_AS"
+"""The variable in which `./run` says how it was called: its folder is where demos are started, and
+lines to copy begin as it did.
+"""
+LIMIT = 6_000
+"""Requests of one caller in 60 s: a page of a development server can have hundreds of files."""
+MOST_NAMES = 100
+
+
+@dataclass(frozen=True, slots=True)
+class DemoCluster:
+    """One cluster of a demo. Addresses are `host:port`."""
+
+    cluster_id: str
+    http: str
+    nats: str
+    gateway: ApiEndpoint
+
+
+@dataclass(frozen=True, slots=True)
+class Demo:
+    """A demo according to its demo.json. `apps` are those of its own hosts."""
+
+    folder: Path
+    clusters: tuple[DemoCluster, ...]
+    apps: frozenset[str]
+
+    def cluster(self, cluster_id: str | None) -> DemoCluster | None:
+        """Return the cluster with this id, or None."""
+        return next((one for one in self.clusters if one.cluster_id == cluster_id), None)
+
+    def bus(self, cluster: DemoCluster) -> list[str]:
+        """Return the URLs of all bus servers, the cluster's own first."""
+        others = (one for one in self.clusters if one is not cluster)
+        return [f"nats://{one.nats}" for one in (cluster, *others)]
+
+
+def find(named: Path | None = None) -> Demo | None:
+    """Return the demo in the named folder, or in `.demo` here or beside `./run`.
+
+    Return None if there is none. Raises CommandError for a file of another user, or if the named
+    folder has none.
+    """
+    run = os.environ.get(STARTED_AS)
+    folders = (
+        [DEMO_FOLDER, *([Path(run).parent / DEMO_FOLDER] if run else [])]
+        if named is None
+        else [named]
+    )
+    for folder in folders:
+        path = folder / "demo.json"
+        try:
+            return _demo(folder, read_own(path, MAX_DEMO))
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            raise CommandError(f"{path}: cannot be read ({error.strerror})") from None
+        except (ValueError, LookupError, TypeError) as error:
+            raise CommandError(f"{path}: describes no demo ({error})") from None
+    if named is not None:
+        raise CommandError(f"{named}: no demo runs there; start one, or name the folder of one")
+    return None
+
+
+def _demo(folder: Path, text: bytes) -> Demo:
+    """Parse a demo.json. Raises ValueError, LookupError or TypeError."""
+    facts = json.loads(text)
+    token = str(facts["tokens"]["service"])
+    clusters = tuple(
+        DemoCluster(
+            check_id("cluster id", one["id"]),
+            _on_loopback(one["http"]),
+            _on_loopback(one["nats"]),
+            ApiEndpoint(_on_loopback(one["internal"]), token),
+        )
+        for one in facts["clusters"]
+    )
+    if not clusters:
+        raise ValueError("it has no clusters")
+    return Demo(folder, clusters, frozenset(str(app["app_id"]) for app in facts["apps"]))
+
+
+def _on_loopback(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    if not port.isdigit() or not ipaddress.ip_address(host.strip("[]")).is_loopback:
+        raise ValueError(f"{address[:80]!a} is not on loopback")
+    return address
+
+
+# ---- names ----
+
+
+def label_of(text: str) -> str:
+    """Convert any text, such as the name of a folder, to a hostname label. The result may be empty.
+
+    It has at most 50 characters, so that a number can follow.
+    """
+    plain = unicodedata.normalize("NFKD", text.casefold()).encode("ascii", "ignore").decode()
+    return re.sub(r"[^a-z0-9]+", "-", plain).strip("-")[:50].rstrip("-")
+
+
+def _numbered(name: str, separator: str, first: str) -> Iterator[str]:
+    yield first
+    for number in range(2, MOST_NAMES):
+        yield f"{name}{separator}{number}"
+
+
+class _Claims:
+    """Locks for the host ids that running `smartgw host` processes use."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "hosts"
+        self._held: list[int] = []
+
+    def take(self, host_id: str) -> bool:
+        """Lock an id until this process ends. Return False if another process has it."""
+        path = self.folder / f"{host_id}.lock"
+        try:
+            keyfile.make_folder(path)
+            lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except (OSError, keyfile.KeyFileError) as error:
+            raise CommandError(f"{path}: cannot be made ({error})") from None
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(lock)
+            return False
+        self._held.append(lock)
+        return True
+
+
+# ---- joining ----
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A host that is ready to join a demo.
+
+    Attributes:
+        url: the app's URL, None without a hostname.
+        notes: information for the user, in sentences.
+    """
+
+    demo: Demo
+    cluster: DemoCluster
+    apps: tuple[str, ...]
+    host_id: str
+    key: Path
+    hostname: str | None
+    notes: tuple[str, ...]
+
+    @property
+    def urls(self) -> list[str]:
+        """Return the app's URL at each gateway, nothing without a hostname."""
+        if self.hostname is None:
+            return []
+        return [
+            f"http://{self.hostname}:{one.http.rpartition(':')[2]}/" for one in self.demo.clusters
+        ]
+
+    def is_served(self, address: str) -> bool:
+        """Return whether the host is healthy at this address, and every gateway would serve the
+        app.
+        """
+        try:
+            host = ask(self.cluster.gateway, "GET", f"/api/v3/hosts/{self.host_id}")
+        except Unreachable:
+            return False
+        if host.status != 200 or (host.body["state"], host.body["address"]) != ("healthy", address):
+            return False
+        if self.hostname is None or self.is_internal():
+            return True
+        return all(self._serves(cluster, address) for cluster in self.demo.clusters)
+
+    def is_internal(self) -> bool:
+        """Return whether the app is internal, as it is when it serves a deployment."""
+        try:
+            app = ask(self.cluster.gateway, "GET", f"/api/v3/apps/{quote(self.apps[0], safe='')}")
+        except Unreachable:
+            return False
+        return app.status == 200 and bool(app.body.get("internal"))
+
+    def _serves(self, cluster: DemoCluster, address: str) -> bool:
+        asked = urlencode({"host": self.hostname, "method": "GET"})
+        try:
+            answer = ask(cluster.gateway, "GET", f"/api/v3/explain?{asked}")
+        except Unreachable:
+            return True  # whoever stopped a gateway of the demo can still join the others
+        if answer.status != 200 or answer.body["outcome"] not in ("served", "forwarded"):
+            return False
+        if cluster is not self.cluster:
+            return True
+        # Its gateway knows of the host a moment before it routes there.
+        hosts = [host for attempt in answer.body["attempts"] for host in attempt["hosts"]]
+        return any(host["address"] == address for host in hosts)
+
+
+def join(
+    demo: Demo,
+    *,
+    apps: Sequence[str] | None,
+    cluster_id: str | None,
+    host_id: str | None,
+    key: Path | None,
+) -> Member:
+    """Do everything that must be done before the host announces itself.
+
+    Arguments that are None get a value.
+
+    Raises CommandError.
+    """
+    try:
+        return _join(demo, apps, cluster_id, host_id, key)
+    except Unreachable:
+        raise CommandError(
+            f"no gateway of the demo in {demo.folder} answers; end that demo and start it again"
+        ) from None
+
+
+def _join(
+    demo: Demo,
+    apps: Sequence[str] | None,
+    cluster_id: str | None,
+    host_id: str | None,
+    key: Path | None,
+) -> Member:
+    gateway, _ = ask_any([one.gateway for one in demo.clusters], "GET", "/healthz")
+    claims = _Claims(demo.folder)
+    if apps:
+        registered = [_register(gateway, demo, app) for app in apps]
+        stem = label_of(apps[0]) or "app"
+        free = _numbered(stem, "_", f"{stem}_1")
+        own_id = host_id or next(filter(claims.take, free), None)
+    else:
+        name, registered = _named_after_folder(gateway, demo, claims)
+        apps, own_id = [name], host_id or f"{name}_1"
+    if own_id is None:
+        raise CommandError(f"{MOST_NAMES - 1} hosts of {apps[0]} run already")
+    owners = {app: owner_of(gateway, app) for app in apps}
+    cluster, notes = _home(demo, cluster_id, owners)
+    path = key or claims.folder / f"{own_id}.seed"
+    if key is None:
+        _make_key(path)
+    _enrol(gateway, cluster, own_id, path, apps)
+    state, served = registered[0]["state"], registered[0]["served"]
+    if state != "active":
+        notes.append(f"{apps[0]} is {state} and gets no requests: smartgw apps resume {apps[0]}")
+    return Member(
+        demo=demo,
+        cluster=cluster,
+        apps=tuple(apps),
+        host_id=own_id,
+        key=path,
+        hostname=served[0] if served else None,
+        notes=tuple(notes),
+    )
+
+
+def _named_after_folder(
+    gateway: ApiEndpoint, demo: Demo, claims: _Claims
+) -> tuple[str, list[Mapping[str, Any]]]:
+    """Register the app under the name of this folder, or with a number after it."""
+    stem = label_of(Path.cwd().name) or "app"
+    for name in _numbered(stem, "-", stem):
+        if name in demo.apps or not claims.take(f"{name}_1"):
+            continue
+        try:
+            return name, [_register(gateway, demo, name)]
+        except _NameTaken:
+            continue
+    raise CommandError(
+        f"{stem} and {MOST_NAMES - 2} names like it are taken; choose one with --app"
+    )
+
+
+class _NameTaken(CommandError):
+    """The hostname belongs to another app or to the gateway."""
+
+
+def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any]:
+    """Register an app, unless it is already registered.
+
+    Raises CommandError, Unreachable.
+    """
+    path = f"/api/v3/apps/{quote(app_id, safe='')}"
+    label = None if default_label(app_id) else label_of(app_id) or "app"
+    wanted: dict[str, Any] = {"label": label, "limit": LIMIT}
+    answer = ask(gateway, "PUT", path, wanted, {"If-None-Match": "*"})
+    if answer.status == 412:
+        answer = ask(gateway, "GET", path)
+        app = done(answer)
+        if app["limit"] is not None or app_id in demo.apps:
+            return _object(app)
+        wanted = {name: app[name] for name in MEMBERS} | {"limit": LIMIT}
+        answer = ask(gateway, "PUT", path, wanted, {"If-Match": str(answer.etag)})
+    if answer.detail("reason") == "name_taken":
+        raise _NameTaken(f"{app_id} cannot be the app's name: {answer.error}; choose another --app")
+    return _object(done(answer, (200, 201)))
+
+
+def register_in_demo(folder: Path | None, gateway: ApiEndpoint, apps: Sequence[str]) -> None:
+    """Register a token's apps with the demo's rate limit, if `gateway` belongs to a demo.
+
+    Failures are ignored, because the gateway registers the apps anyway when a host joins.
+    """
+    with suppress(CommandError):
+        demo = find(folder)
+        if demo is None or all(one.gateway.address != gateway.address for one in demo.clusters):
+            return
+        for app_id in apps:
+            if "*" not in app_id:
+                _register(gateway, demo, app_id)
+
+
+def _object(value: Any) -> Mapping[str, Any]:
+    if not isinstance(value, dict):
+        raise CommandError("the gateway's answer is no JSON object; is the demo of this version?")
+    return value
+
+
+def _home(
+    demo: Demo, cluster_id: str | None, owners: Mapping[str, str | None]
+) -> tuple[DemoCluster, list[str]]:
+    """Return the cluster to join, and notes for the user."""
+    named = demo.cluster(cluster_id)
+    if named is not None:
+        return named, [
+            f"{owner} owns {app}, so writes go there and not to {cluster_id}: leave --cluster out"
+            for app, owner in owners.items()
+            if owner not in (None, cluster_id)
+        ]
+    found = {owner for owner in owners.values() if owner is not None}
+    if len(found) > 1:
+        told = ", ".join(f"{app} ({owner})" for app, owner in owners.items())
+        raise CommandError(f"the apps have several owners: {told}; run `smartgw host` for each")
+    return demo.cluster(next(iter(found), None)) or demo.clusters[0], []
+
+
+def _make_key(path: Path) -> None:
+    """Create the key if it is missing. Replace an incomplete file."""
+    try:
+        keyfile.load(path)
+    except keyfile.KeyFileError:
+        path.unlink(missing_ok=True)
+        keyfile.make_folder(path)
+        keyfile.generate(path)
+
+
+def _enrol(
+    gateway: ApiEndpoint, cluster: DemoCluster, host_id: str, path: Path, apps: Sequence[str]
+) -> None:
+    try:
+        key = keyfile.load(path).public_key.text
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+    where = f"/api/v3/enrolments/{cluster.cluster_id}/{host_id}"
+    done(ask(gateway, "PUT", where, {"key": key, "apps": list(apps)}), (200, 201))

@@ -1,0 +1,638 @@
+"""`smartgw host`: runs the sidecar (contract 12.4, 17.30).
+
+Options come from the command line, from SMARTGW_HOST_* variables, or from a running demo.
+"""
+
+import argparse
+import asyncio
+import json
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from smartgw.cli.client import DEMO_FOLDER
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import address, argument, checked
+from smartgw.cli.process import cancel_on_signal, log_to_stderr, open_many_files
+from smartgw.commands.host import join
+from smartgw.commands.host import tunnel as host_tunnel
+from smartgw.commands.host.check import check, demo_of
+from smartgw.features.hosts.tokens import read_join
+from smartgw_hosts import keyfile
+from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.bus.connection import BusAddress
+from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
+from smartgw_hosts.shutdown import SHUTDOWN_TIMEOUT, check_shutdown_timeout
+from smartgw_hosts.sidecar.deployments import ANY, read_server
+from smartgw_hosts.sidecar.options import (
+    AppAddress,
+    read_app_address,
+    read_check_path,
+    read_host_header,
+    read_pinned_key,
+)
+from smartgw_hosts.sidecar.provider import FieldFile, Provider, read_field
+from smartgw_hosts.sidecar.server import Sidecar
+
+_T = TypeVar("_T")
+
+HELP = "make an app on this machine reachable through the gateways"
+EXAMPLES = """\
+Beside a running demo the app's address is enough. The app is named after this
+folder (or --app), registered and enrolled, and its URL is printed:
+
+  smartgw host http://127.0.0.1:3000
+
+A host of a real cluster is enrolled by its operator:
+
+  1. smartgw keygen shop-1.seed --host shop-1 --cluster eu-1 --app shop
+     makes the key and prints the entry for the gateways' enrolment file.
+  2. Run the app, here on port 3000, and then:
+     smartgw host http://127.0.0.1:3000 --app shop --cluster eu-1 --id shop-1 \\
+       --key shop-1.seed --listen 0.0.0.0:9000 \\
+       --announce http://10.0.0.5:9000 --bus nats://10.0.0.1:4222
+  3. The same with --check tries each step in turn, and says what to do about
+     the first that fails.
+
+Gateways reach the app through this process: it answers their challenges with
+the host's key and passes all other requests on. The app itself is best
+reachable from this machine only. Every option may stand in the environment:
+SMARTGW_HOST_TO for --to and so on; SMARTGW_HOST_APP, SMARTGW_HOST_BUS and
+SMARTGW_HOST_GATEWAY as a,b,c; SMARTGW_HOST_RAW=1 and SMARTGW_HOST_HTTP2=1.
+
+A host that gateways cannot reach dials them, and opens no port. It needs no bus:
+
+  smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
+    --tunnel https://gw.example:8443 --pin ed25519:...
+
+A model at a provider's gets its key from this process, so no gateway has it:
+
+  smartgw host https://provider.example --app gpt \\
+    --field-file Authorization=provider.key
+
+An app that accepts only local names, such as Ollama or Vite, needs
+--host-header localhost. An https app with a self-signed certificate needs
+--upstream-key; --check prints the value.
+
+A gRPC server speaks HTTP/2 only: add --http2.
+
+With --gateway, the host refuses writes for apps that another cluster owns
+(421). With --raw or --http2, it does so only through a --tunnel.
+
+SIGTERM and Ctrl-C end it in order: it leaves the bus, finishes what is in
+flight (--shutdown-timeout) and exits; a second one ends it at once. The file
+KEY.boot beside the key remembers the last start.
+"""
+
+_log = logging.getLogger("smartgw.host")
+_MANY = ("app", "bus", "gateway", "tunnel", "pin", "deployment", "field-file", "upstream-key")
+_NEEDED = ("app", "to", "cluster", "id", "key")
+_BUS = "nats://127.0.0.1:4222"
+_LISTEN = "0.0.0.0:9000"
+_LOOK_SECONDS = 0.2
+
+
+def run(args: argparse.Namespace) -> int:
+    args.socket = None
+    _complete_from_environment(args)
+    if args.deployment and (args.raw or args.http2):
+        args.usage_error("--deployment does not go with --raw or --http2, which read no requests")
+    args.provider = _provider(args)
+    dials = bool(args.tunnel or args.join)
+    member = None if dials else _complete(args)
+    if dials:
+        host_tunnel.complete(args)
+    log_to_stderr("error" if args.check else "info", as_json=args.json)
+    open_many_files()
+    if dials:
+        return host_tunnel.run(args)
+    with args.socket or nullcontext():
+        return _run(args, member)
+
+
+def _provider(args: argparse.Namespace) -> Provider | None:
+    """Return the upstream options, or None if the app's address is missing. Usage errors exit."""
+    if args.to is None:
+        return None
+    _validate_upstream_options(args)
+    try:
+        provider = Provider(
+            args.to,
+            [FieldFile(*field) for field in args.field_file or ()],
+            host_header=args.host_header,
+            pinned_keys=args.upstream_key or (),
+            ca_file=args.upstream_ca,
+            check=args.upstream_check,
+            probe_host_header=not (args.raw or args.http2),
+            cache_salt=args.cache_salt,
+        )
+    except ssl.SSLError:
+        raise CommandError(f"--upstream-ca: {args.upstream_ca} has no PEM certificates") from None
+    except OSError as error:
+        reason = f"{args.upstream_ca} cannot be read ({error.strerror})"
+        raise CommandError(f"--upstream-ca: {reason}") from None
+    except ValueError as error:
+        raise CommandError(f"--field-file: {error}") from None
+    return provider
+
+
+def _validate_upstream_options(args: argparse.Namespace) -> None:
+    """Exit with a usage error for a combination of options that cannot be honored."""
+    if args.raw or args.http2:
+        unsupported = {
+            "--field-file": args.field_file,
+            "--host-header": args.host_header,
+            "--cache-salt no": args.cache_salt is False,
+            "--upstream-check": args.http2 and args.upstream_check,
+            "an https app": args.to.scheme == "https",
+            "a base path": args.to.base_path,
+        }
+        for name, given in unsupported.items():
+            if given:
+                args.usage_error(f"{name} cannot be used with --{'http2' if args.http2 else 'raw'}")
+    urls = [url.replace(ANY, "x") for _, url in args.deployment or ()]
+    servers = [args.to, *map(read_app_address, urls)]
+    https = any(server.scheme == "https" for server in servers)
+    if args.upstream_key and args.upstream_ca:
+        args.usage_error("--upstream-key replaces certificate verification: omit --upstream-ca")
+    if (args.upstream_key or args.upstream_ca) and not https:
+        args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
+    # A template counts twice, because its hostname may differ from one deployment to the next.
+    servers += [read_app_address(url.replace(ANY, "y")) for _, url in args.deployment or ()]
+    if args.field_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
+        args.usage_error(
+            "--field-file applies to every --deployment server, so one provider's key would reach "
+            "another server: run a separate host for each provider"
+        )
+
+
+def _run(args: argparse.Namespace, member: join.Member | None) -> int:
+    if args.check:
+        return asyncio.run(check(args, lambda: _parts(args), member))
+    try:
+        agent, sidecar = _parts(args)
+    except OSError as error:
+        raise CommandError(f"{error.filename}: cannot be read ({error.strerror})") from None
+    except (ValueError, keyfile.KeyFileError) as error:
+        raise CommandError(str(error)) from None
+    try:
+        asyncio.run(_serve(sidecar, agent, args, member))
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise CommandError(f"cannot listen on {args.listen.authority}: {reason}") from None
+    return 0
+
+
+async def _serve(
+    sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace, member: join.Member | None
+) -> None:
+    """Listen, then announce the host. At the end, announce that it leaves, then finish requests.
+
+    Raises OSError if the start fails.
+    """
+    cancel_on_signal()
+    if member is not None:
+        # Many apps accept the demo's .localhost names, so no request would reveal the problem.
+        sidecar.pool.suspect_host_header()
+    with suppress(asyncio.CancelledError):
+        async with sidecar:
+            if member is not None:
+                await _wait_for_app(sidecar)
+            async with agent:
+                apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
+                text = "host of %s: listening on %s for %s, announced as %s"
+                _log.info(text, apps, args.listen.authority, args.to, agent.description.address)
+                try:
+                    if member is not None:
+                        await _tell_url(member, args.announce, as_json=args.json)
+                    await asyncio.Event().wait()
+                finally:
+                    _log.info("leaving, then finishing what is in flight")
+
+
+async def _wait_for_app(sidecar: Sidecar) -> None:
+    """Wait until the app is up. The sidecar logs why it is not."""
+    while True:
+        if sidecar.pool.seen.is_set() and sidecar.pool.ready:
+            return
+        await asyncio.sleep(_LOOK_SECONDS)
+
+
+async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None:
+    """Print the app's URL as soon as it is served."""
+    for note in member.notes:
+        _log.warning("%s", note)
+    while True:
+        if await asyncio.to_thread(member.is_served, address):
+            break
+        await asyncio.sleep(_LOOK_SECONDS)
+    app = ascii(member.apps[0])[1:-1]
+    facts = {"app_id": member.apps[0], "host_id": member.host_id, "urls": member.urls}
+    if not member.urls:
+        remedy = f"smartgw apps set {app} --label NAME"
+        _log.warning("%s has no hostname; give it one: %s", app, remedy, extra={"copy": remedy})
+        return
+    if await asyncio.to_thread(member.is_internal):
+        text = "%s is ready. It is internal, so catalogs reach it but %s returns 404"
+        _log.info(text, app, member.urls[0])
+        facts["urls"] = []
+        if not as_json:
+            return
+    with suppress(BrokenPipeError):  # whoever does not read it is served all the same
+        print(json.dumps(facts) if as_json else member.urls[0], flush=True)
+
+
+def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
+    """Return agent and sidecar.
+
+    Raises OSError for an unreadable file, and ValueError for an invalid one.
+    """
+    agent = _agent(args)
+    listen: Address = args.listen
+
+    def report(up: bool) -> None:
+        agent.update(ready=up, reason=sidecar.pool.reason)
+
+    sidecar = Sidecar(
+        agent.responder,
+        args.socket or (listen.host, listen.port),
+        (args.to.host, args.to.port),
+        raw=args.raw,
+        http2=args.http2,
+        guard=agent.guard,
+        on_app=report,
+        deployments=dict(args.deployment or ()),
+        provider=args.provider,
+        shutdown_timeout=args.shutdown_timeout,
+    )
+    return agent, sidecar
+
+
+def _agent(args: argparse.Namespace) -> HostAgent:
+    """Return the agent.
+
+    Raises OSError for an unreadable file, and ValueError for an invalid one.
+    """
+    key: Path = args.key
+    return HostAgent(
+        cluster=args.cluster,
+        host_id=args.id,
+        identity=keyfile.load(key),
+        address=args.announce,
+        apps=args.app,
+        bus_servers=args.bus,
+        nkey_seed=args.bus_nkey.read_text() if args.bus_nkey else None,
+        tls=tls_by(args.bus_ca) if args.bus_ca else None,
+        weight=args.weight,
+        region=args.region,
+        version=args.app_version,
+        http2=args.http2,
+        boot_file=key.with_name(f"{key.name}.boot"),
+        gateways=() if args.raw or args.http2 else args.gateway or (),
+        gateway_tls=tls_by(args.gateway_ca) if args.gateway_ca else None,
+    )
+
+
+def tls_by(ca: Path) -> ssl.SSLContext:
+    try:
+        return ssl.create_default_context(cafile=ca)
+    except ssl.SSLError:
+        raise ValueError(f"{ca}: holds no certificates in PEM form") from None
+
+
+def _complete(args: argparse.Namespace) -> join.Member | None:
+    """Add missing options from a demo or the defaults.
+
+    Return the membership in a demo, or None for a real cluster. Usage errors exit.
+    """
+    missing = [f"--{name} (or {_variable(name)})" for name in _NEEDED if not getattr(args, name)]
+    demo = _demo(args) if args.to and (missing or args.demo) else None
+    if missing and demo is None:
+        needed = f"needed: {', '.join(missing)}"
+        if args.to and args.cluster is None:
+            needed = (
+                "no demo is running here (--dir names its folder). To join a real gateway, add "
+                "--join with the string from `smartgw enrol --token --app APP`, or pass "
+                f"{', '.join(missing)}"
+            )
+        elif args.to and (other := join.find()):
+            ids = ", ".join(one.cluster_id for one in other.clusters)
+            needed += f"; or name a cluster of the demo: {ids}"
+        args.usage_error(needed)
+    member = None if demo is None else _join(args, demo)
+    if member is None:
+        args.bus = args.bus or _bus_of(args.cluster)
+        args.listen = args.listen or _listener(_LISTEN)
+    _complete_addresses(args)
+    return member
+
+
+def _complete_from_environment(args: argparse.Namespace) -> None:
+    """Add missing options from SMARTGW_HOST_* variables and the defaults."""
+    if args.url and args.to not in (None, args.url):
+        args.usage_error(f"{args.url} and --to {args.to} are two addresses; give one")
+    args.to = args.url or args.to
+    for name, _, read, default, _ in _OPTIONS:
+        attribute = name.replace("-", "_")
+        text = os.environ.get(_variable(name)) or default
+        if getattr(args, attribute) is not None or text is None:
+            continue
+        try:
+            many = name in _MANY
+            value = [read(part.strip()) for part in text.split(",")] if many else read(text)
+            setattr(args, attribute, value)
+        except argparse.ArgumentTypeError as error:
+            args.usage_error(f"{_variable(name)}: {error}")
+    for name, _ in _SWITCHES:
+        if os.environ.get(_variable(name), "").lower() in ("1", "true", "yes", "on"):
+            setattr(args, name, True)
+
+
+def _demo(args: argparse.Namespace) -> join.Demo | None:
+    """Return the demo to join, or None."""
+    found = join.find(args.demo)
+    if found is None or args.cluster is None or found.cluster(args.cluster) is not None:
+        return found
+    if args.demo is not None:
+        ids = ", ".join(one.cluster_id for one in found.clusters)
+        raise CommandError(f"the demo in {args.demo} has no cluster {args.cluster}, but {ids}")
+    return None
+
+
+def _join(args: argparse.Namespace, demo: join.Demo) -> join.Member:
+    member = join.join(demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key)
+    args.app, args.cluster = list(member.apps), member.cluster.cluster_id
+    args.id, args.key = member.host_id, member.key
+    args.bus = args.bus or demo.bus(member.cluster)
+    args.gateway = args.gateway or [f"http://{member.cluster.gateway.address}"]
+    if args.listen is None:
+        # Any free port, so that a second app beside this one needs no option.
+        args.socket = socket.create_server(("127.0.0.1", 0))
+        args.listen = Address("http", *args.socket.getsockname())
+    return member
+
+
+def _bus_of(cluster_id: str) -> list[str]:
+    """Return the default bus: that of a demo, which may use other ports."""
+    demo = demo_of(cluster_id)
+    cluster = demo and demo.cluster(cluster_id)
+    return demo.bus(cluster) if demo and cluster else [_BUS]
+
+
+def _complete_addresses(args: argparse.Namespace) -> None:
+    if args.announce is None:
+        if args.listen.host in ("0.0.0.0", "::"):
+            args.usage_error(
+                f"--announce (or {_variable('announce')}) must say how gateways reach"
+                f" this machine, because --listen is {args.listen.authority}, all interfaces"
+            )
+        args.announce = str(args.listen)
+    same = (args.to.host, args.to.port) == (args.listen.host, args.listen.port)
+    if same and not args.to.socket:
+        args.usage_error("--to and --listen are the same address: the app needs its own")
+
+
+def _variable(name: str) -> str:
+    return f"SMARTGW_HOST_{name.upper().replace('-', '_')}"
+
+
+def _app_address(text: str) -> AppAddress:
+    if "://" not in text and not text.startswith("unix:"):
+        address(text)  # Raises an error that suggests the full URL.
+    try:
+        return read_app_address(text)
+    except ValueError as error:
+        raise ValueError(f"{text[:80]!a} {error}") from None
+
+
+def _listener(text: str) -> Address:
+    if not text.rpartition(":")[2].isdigit():
+        raise ValueError(f"{text[:80]!a} must be host:port, as 0.0.0.0:9000 or [::]:9000")
+    return address(f"http://{text}")
+
+
+def _weight(text: str) -> int:
+    if not text.isdigit() or int(text) not in WEIGHTS:
+        raise ValueError(f"{text[:80]!a} must be a number from {WEIGHTS[0]} to {WEIGHTS[-1]}")
+    return int(text)
+
+
+def _shutdown_timeout(text: str) -> float:
+    try:
+        seconds = float(text)
+    except ValueError:
+        raise ValueError(f"{text[:80]!a} must be a number of seconds, such as 60") from None
+    return check_shutdown_timeout(seconds)
+
+
+def _yes_or_no(text: str) -> bool:
+    if text not in ("yes", "no"):
+        raise ValueError(f"{text[:80]!a} must be yes or no")
+    return text == "yes"
+
+
+def _bus(text: str) -> str:
+    BusAddress.parse(text, "a NATS server")
+    return text
+
+
+def _text(text: str) -> str:
+    # What is not UTF-8 in a command line is a lone surrogate here, which is not printable.
+    if not text.isprintable() or len(text.encode()) > TEXT_BYTES:
+        raise ValueError(f"{text[:80]!a} must be printable and at most {TEXT_BYTES} bytes")
+    return text
+
+
+_SWITCHES = (
+    ("raw", "answer the challenge that opens a connection, then relay bytes unparsed"),
+    ("insecure", "dial gateways on other machines without TLS too; for development"),
+    ("http2", "the app speaks HTTP/2, as a gRPC server does"),
+)
+# Name, what stands for its value, how it is read, default, what it is.
+_OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
+    ("app", "APP", checked(check_app_id), None, "the id of an app that is served"),
+    (
+        "to",
+        "URL",
+        checked(_app_address),
+        None,
+        "where the app is: http://127.0.0.1:3000, https://nas.lan/base/path or unix:/run/app.sock",
+    ),
+    (
+        "host-header",
+        "HOST",
+        checked(read_host_header),
+        None,
+        "the Host header to send to the app, such as localhost (default: the client's)",
+    ),
+    (
+        "upstream-key",
+        "PIN",
+        checked(read_pinned_key),
+        None,
+        "accept an https app by its public key (sha256//...) instead of its certificate",
+    ),
+    ("upstream-ca", "FILE", Path, None, "PEM file with the CAs for an https app"),
+    (
+        "cache-salt",
+        "yes|no",
+        checked(_yes_or_no),
+        None,
+        "whether model calls include the tenant's cache_salt field "
+        "(default: yes, except for a third-party https provider)",
+    ),
+    (
+        "upstream-check",
+        "PATH",
+        checked(read_check_path),
+        None,
+        "health check path, such as /healthz; an app that fails the check gets no traffic",
+    ),
+    (
+        "listen",
+        "HOST:PORT",
+        checked(_listener),
+        None,
+        f"where gateways connect (default: {_LISTEN}; any free port beside a demo)",
+    ),
+    (
+        "announce",
+        "URL",
+        checked(lambda text: str(address(text))),
+        None,
+        "how gateways reach --listen (default: the same, unless it is all interfaces)",
+    ),
+    (
+        "cluster",
+        "ID",
+        checked(lambda text: check_id("cluster id", text)),
+        None,
+        "the cluster's id",
+    ),
+    ("id", "ID", checked(lambda text: check_id("host id", text)), None, "this host's id"),
+    ("key", "FILE", Path, None, "this host's key, made by `smartgw keygen`"),
+    ("bus", "URL", checked(_bus), None, f"a NATS server (default: {_BUS}, or the demo's)"),
+    ("bus-nkey", "FILE", Path, None, "holds the NKey seed (SU...) that signs in to NATS"),
+    ("bus-ca", "FILE", Path, None, "holds the PEM certificates that NATS servers are checked by"),
+    (
+        "gateway",
+        "URL",
+        checked(lambda text: str(address(text))),
+        None,
+        "a gateway of the cluster, which knows which cluster owns the app: its internal listener, "
+        "as http://10.0.0.2:9080, or its own hostname; the first that answers counts",
+    ),
+    (
+        "gateway-ca",
+        "FILE",
+        Path,
+        None,
+        "holds the PEM certificates that https gateways are checked by (default: the system's)",
+    ),
+    (
+        "tunnel",
+        "URL",
+        checked(lambda text: str(address(text))),
+        None,
+        "a gateway to dial, as https://gw.example:8443, instead of --listen and --bus",
+    ),
+    (
+        "pin",
+        "KEY",
+        checked(PublicKey.parse),
+        None,
+        "the cluster's public key, which gateways at --tunnel must prove; the host follows key "
+        "rotations by itself (default: they need a valid certificate)",
+    ),
+    (
+        "join",
+        "STRING",
+        checked(read_join),
+        None,
+        "what `smartgw enrol --token` printed: gateway, pin and token in one",
+    ),
+    (
+        "token-file",
+        "FILE",
+        Path,
+        None,
+        "holds a token of your platform, for gateways at --tunnel that ask it (tunnels.verifier)",
+    ),
+    (
+        "deployment",
+        "ID=URL",
+        checked(read_server),
+        None,
+        "the server of a model's deployment, as canary=http://127.0.0.1:8001, or for all as "
+        "http://model-{id}:8000; calls of others go to --to",
+    ),
+    (
+        "field-file",
+        "NAME=FILE",
+        checked(read_field),
+        None,
+        "a header field for the app, such as a provider's key, whose value is in a file; changes "
+        "of it count within a second",
+    ),
+    (
+        "weight",
+        "N",
+        checked(_weight),
+        "100",
+        "this host's share among those of an app, 1 to 1000 (default: 100)",
+    ),
+    (
+        "shutdown-timeout",
+        "SECONDS",
+        checked(_shutdown_timeout),
+        f"{SHUTDOWN_TIMEOUT:g}",
+        "how long requests and streams in progress may take after SIGTERM "
+        f"(default: {SHUTDOWN_TIMEOUT:g})",
+    ),
+    ("region", "TEXT", checked(_text), "", "where this host is, for routes and status"),
+    (
+        "app-version",
+        "TEXT",
+        checked(_text),
+        "",
+        "which version runs here, for routes and status",
+    ),
+)
+ARGUMENTS = (
+    argument(
+        "url",
+        metavar="URL",
+        nargs="?",
+        type=checked(_app_address),
+        help="where the app is, as http://127.0.0.1:3000; short for --to",
+    ),
+    *(
+        argument(
+            *((f"--{name}", "--host-id") if name == "id" else (f"--{name}",)),
+            dest=name.replace("-", "_"),
+            metavar=metavar,
+            type=read,
+            action="append" if name in _MANY else "store",
+            help=f"{text}; may be repeated" if name in _MANY else text,
+        )
+        for name, metavar, read, _, text in _OPTIONS
+    ),
+    *(argument(f"--{name}", action="store_true", help=text) for name, text in _SWITCHES),
+    argument(
+        "--dir",
+        dest="demo",
+        metavar="DIR",
+        type=Path,
+        help=f"join the demo that runs in this folder (default: {DEMO_FOLDER}, if one does)",
+    ),
+    argument("--check", action="store_true", help="try each step in turn, say what fails, and end"),
+    argument("--json", action="store_true", help="write JSON lines"),
+)

@@ -1,0 +1,208 @@
+"""`smartgw host --tunnel`: a host that dials the gateways, because nobody can dial it (13.1)."""
+
+import argparse
+import asyncio
+import hashlib
+import json
+import logging
+import os
+import socket
+import ssl
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from smartgw.base.build.extras import install_command
+from smartgw.cli.errors import CommandError
+from smartgw.cli.process import cancel_on_signal
+from smartgw.commands.host.check import CheckResult, check_app, check_key, servers_of, tell
+from smartgw.commands.host.join import label_of
+from smartgw.features.hosts.tokens import JoinString
+from smartgw_hosts import keyfile
+from smartgw_hosts.tunnel.opening import OpeningFault
+from smartgw_hosts.tunnel.pins import state_directory
+from smartgw_hosts.write_guard import WriteGuard
+
+if TYPE_CHECKING:
+    from smartgw_hosts.tunnel.agent import TunnelAgent
+
+_NEEDED = ("app", "to", "id", "key")
+
+_log = logging.getLogger("smartgw.host")
+
+
+def complete(args: argparse.Namespace) -> None:
+    """Add missing options from the join string. Usage errors exit."""
+    args.token = None
+    if args.join:
+        _join(args, args.join)
+    missing = [f"--{name}" for name in _NEEDED if not getattr(args, name)]
+    if missing:
+        args.usage_error(f"needed with --tunnel: {', '.join(missing)}")
+    if args.raw:
+        args.usage_error("--raw does not go with --tunnel: requests come as HTTP/2, not as bytes")
+    if args.gateway and not args.cluster:
+        args.usage_error("--gateway needs --cluster, to know which writes are this cluster's")
+
+
+def _join(args: argparse.Namespace, joining: JoinString) -> None:
+    args.tunnel = args.tunnel or [joining.url]
+    args.pin = args.pin or joining.pins
+    args.app = args.app or [app for app in joining.apps if "*" not in app]
+    args.token = joining.token
+    if joining.cluster and args.cluster not in (None, joining.cluster):
+        args.usage_error(
+            f'the join string is for cluster "{joining.cluster}", not "{args.cluster}"; create '
+            f"one for that cluster with: smartgw enrol --token --cluster {args.cluster} --app APP"
+        )
+    args.cluster = args.cluster or joining.cluster or None
+    try:
+        args.key = args.key or _default_key(joining, str(args.to))
+        # The first start enrolls the key and the id, and all later starts need both.
+        id_file = args.key.with_name(f"{args.key.name}.id")
+        if not args.key.exists():
+            keyfile.make_folder(args.key)
+            key_id = keyfile.generate(args.key).public_key.key_id
+            machine = label_of(socket.gethostname().partition(".")[0]) or "host"
+            id_file.write_text(f"{machine}-{key_id[:8]}\n")
+        key_id = keyfile.load(args.key).public_key.key_id
+        if not args.id and not joining.prefix and id_file.exists():
+            args.id = id_file.read_text().strip()
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
+    args.id = args.id or f"{joining.prefix or 'host-'}{key_id}"
+
+
+def _default_key(joining: JoinString, upstream: str) -> Path:
+    """Return the key file of a joining host. Raises OSError, keyfile.KeyFileError.
+
+    The file is named after what the host serves, so that a new join string finds the same host.
+    A link named after the token finds the file again when the app moves to another port.
+    """
+    link = state_directory() / f"{joining.token.partition('.')[0]}.seed"
+    served = json.dumps([joining.cluster, sorted(joining.apps), joining.prefix, upstream])
+    keyfile.make_folder(link)
+    with suppress(FileExistsError):
+        link.symlink_to(f"host-{hashlib.sha256(served.encode()).hexdigest()[:16]}.seed")
+    return link.resolve()
+
+
+def _pin_file(key: Path) -> Path | None:
+    """Return the file for learned cluster keys, or None for the default in the state directory."""
+    beside_key = key.with_name(f"{key.name}.pins")
+    return beside_key if beside_key.exists() or os.access(key.parent, os.W_OK) else None
+
+
+def _print_url(args: argparse.Namespace, url: str) -> None:
+    if not url:
+        app = ascii(args.app[0])[1:-1]
+        fix = f"smartgw apps set {app} --label NAME"
+        _log.info(
+            "%s is ready and has no public URL, as expected for an internal app such as a "
+            "catalog's deployment. If it should be public but has no hostname, run: %s",
+            app,
+            fix,
+        )
+        return
+    facts = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
+    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
+        print(json.dumps(facts) if args.json else url, flush=True)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Serve until a signal, or until a newer process of this host takes over."""
+    try:
+        if args.check:
+            return asyncio.run(tell(_steps(args), as_json=args.json))
+        asyncio.run(_serve(args))
+    except OSError as error:
+        raise CommandError(f"{error.filename}: cannot be read ({error.strerror})") from None
+    except (ValueError, keyfile.KeyFileError) as error:
+        raise CommandError(str(error)) from None
+    return 0
+
+
+def _agent(args: argparse.Namespace) -> "TunnelAgent":
+    """Return the agent. Raises OSError, ValueError, keyfile.KeyFileError."""
+    try:
+        # Late, for it needs the library of HTTP/2, which other hosts do not have.
+        from smartgw_hosts.tunnel.agent import TunnelAgent
+    except ModuleNotFoundError as error:
+        raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
+    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
+    apps: list[str] = args.app
+    return TunnelAgent(
+        gateways=args.tunnel,
+        to=(args.to.host, args.to.port),
+        apps=apps,
+        host_id=args.id,
+        identity=keyfile.load(args.key),
+        pin=args.pin,
+        pin_file=_pin_file(args.key),
+        tls=tls,
+        token=args.token_file or args.token,
+        cluster=args.cluster,
+        on_serving=None if args.check else partial(_print_url, args),
+        insecure=args.insecure,
+        weight=args.weight,
+        region=args.region,
+        version=args.app_version,
+        boot_file=args.key.with_name(f"{args.key.name}.boot"),
+        gateways_file=args.key.with_name(f"{args.key.name}.gateways"),
+        guard=WriteGuard(args.cluster, lambda: apps, args.gateway, tls) if args.gateway else None,
+        http2=args.http2,
+        deployments=dict(args.deployment or ()),
+        provider=args.provider,
+        shutdown_timeout=args.shutdown_timeout,
+    )
+
+
+async def _serve(args: argparse.Namespace) -> None:
+    agent = _agent(args)
+    from smartgw_hosts.tunnel.agent import Superseded
+
+    if args.insecure:
+        _log.warning("--insecure: others can read and change what gateways send without TLS")
+    cancel_on_signal()
+    with suppress(asyncio.CancelledError):
+        async with agent:
+            named = ", ".join(ascii(app)[1:-1] for app in args.app)
+            _log.info("host %s of %s: dialling %s", args.id, named, ", ".join(args.tunnel))
+            try:
+                await agent.wait()
+            except Superseded as superseded:
+                # No failure: started again, it would take the tunnels back.
+                _log.warning("%s, so this one ends", superseded)
+            finally:
+                _log.info("leaving, then finishing what is in flight")
+
+
+async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
+    """Yield the result of each step to a working host. The caller stops after the first failure."""
+    for server in servers_of(args):
+        yield await check_app(server, http2=args.http2)
+    yield check_key(args)
+    agent = _agent(args)
+    for number, url in enumerate(args.tunnel):
+        yield await _attempt(agent, number, url)
+
+
+async def _attempt(agent: "TunnelAgent", number: int, url: str) -> CheckResult:
+    """Check whether a gateway takes this host's tunnels."""
+    from smartgw_hosts.tunnel.dial import TunnelRefused
+
+    try:
+        await agent.attempt(number)
+    except TunnelRefused as refused:
+        if refused.reason == OpeningFault.SUPERSEDED_BOOT:
+            return CheckResult("tunnel", f"{url} accepts this host, which runs already")
+        remedy = refused.remedy or "try again; docs/tunnels.md has all refusals"
+        return CheckResult("tunnel", f"{url} answers {refused}", remedy)
+    except OSError as error:
+        text = str(error) or "does not answer in time"
+        return CheckResult("tunnel", f"{url}: {text}", "see --tunnel, --pin and HTTPS_PROXY")
+    return CheckResult("tunnel", f"{url} accepts this host")

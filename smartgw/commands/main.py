@@ -1,0 +1,190 @@
+"""The command line `smartgw` (contract 12.4): the list of commands, and their exit codes.
+
+Exit codes: 0 success, 1 refused or failed, 2 wrong usage. Each command is a module with HELP,
+EXAMPLES, ARGUMENTS and run(args). Only the requested one is imported. Put heavy imports into run().
+"""
+
+import argparse
+import importlib
+import os
+import sys
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Protocol, cast
+
+from smartgw.base.build.extras import install_command
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import complain
+from smartgw.cli.parser import Action, Argument, Parser
+
+# Each command's module, and the extras of the distribution that it needs beyond a plain install.
+COMMANDS = {
+    "serve": ("smartgw.commands.serve", "gateway"),
+    "check": ("smartgw.commands.check", "gateway"),
+    "status": ("smartgw.commands.status", ""),
+    "top": ("smartgw.features.dashboard.cli.top", "terminal"),
+    "host": ("smartgw.commands.host.main", ""),
+    "keygen": ("smartgw.commands.keygen", ""),
+    "demo": ("smartgw.commands.demo.main", "gateway,embedded"),
+    "proxy": ("smartgw.commands.proxy", "gateway,embedded"),
+    "drain": ("smartgw.features.hosts.cli.drain", ""),
+    "owner": ("smartgw.features.clusters.cli", ""),
+    "cluster-keys": ("smartgw.features.tunnels.cli", ""),
+    "apps": ("smartgw.features.apps.cli.apps", ""),
+    "keys": ("smartgw.features.keys.cli.keys", ""),
+    "tenants": ("smartgw.features.tenants.cli.tenants", ""),
+    "secrets": ("smartgw.features.tenants.cli.secrets", ""),
+    "bundle": ("smartgw.features.remote.cli.bundle", "gateway"),
+    "backup": ("smartgw.features.backup.cli.backup", "gateway"),
+    "restore": ("smartgw.features.backup.cli.restore", "gateway"),
+    "buckets": ("smartgw.features.backup.cli.buckets", "gateway"),
+    "rules": ("smartgw.features.apps.cli.rules", "gateway"),
+    "apply": ("smartgw.features.changes.cli.apply", ""),
+    "diff": ("smartgw.features.changes.cli.diff", ""),
+    "changes": ("smartgw.features.changes.cli.changes", ""),
+    "rollback": ("smartgw.features.changes.cli.rollback", ""),
+    "rollout": ("smartgw.features.rollouts.cli", ""),
+    "probe": ("smartgw.features.probes.cli", ""),
+    "gateways": ("smartgw.features.changes.cli.gateways", ""),
+    "models": ("smartgw.features.metering.cli.models", ""),
+    "hosts": ("smartgw.features.hosts.cli.hosts", ""),
+    "usage": ("smartgw.features.metering.cli.usage", ""),
+    "events": ("smartgw.commands.events", ""),
+    "page": ("smartgw.features.dashboard.cli.page", ""),
+    "enrol": ("smartgw.features.hosts.cli.enrol", ""),
+    "explain": ("smartgw.features.apps.cli.explain", ""),
+    "zones": ("smartgw.features.dns.cli.zones", "gateway"),
+    "domains": ("smartgw.features.domains.cli", ""),
+    "certs": ("smartgw.features.certificates.cli", ""),
+    "dig": ("smartgw.features.dns.cli.dig", ""),
+    "hash": ("smartgw.features.apps.cli.hash", ""),
+    "token": ("smartgw.features.keys.cli.token", "gateway"),
+    "replay": ("smartgw.features.hosts.cli.replay", "gateway"),
+    "worker": ("smartgw.commands.worker", "gateway"),
+    "compile": ("smartgw.commands.compile", "native"),
+    "completion": ("smartgw.commands.completion", "terminal"),
+    "version": ("smartgw.commands.version", ""),
+}
+
+DESCRIPTION = "Routes browser traffic by hostname to hosts that announced and proved themselves."
+EXAMPLES = """\
+examples:
+  smartgw demo                           a whole gateway with hosts, to try
+  smartgw proxy --from shop.example.com --to http://127.0.0.1:3000
+                                         one app at its domain, with HTTPS
+  smartgw check --config smartgw.toml    what is wrong with a configuration
+  smartgw serve --config smartgw.toml    run a gateway
+  smartgw status                         what is wrong, and each cluster
+  smartgw COMMAND --help                 more about a command
+
+exit codes: 0 done, 1 refused or failed, 2 wrong usage
+"""
+
+
+class Command(Protocol):
+    """The interface of each command's module. It may also have ACTIONS."""
+
+    HELP: str
+    EXAMPLES: str
+    ARGUMENTS: Sequence[Argument]
+    run: Callable[[argparse.Namespace], int]
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run a command and return its exit code. Usage errors and --help raise SystemExit."""
+    if not argv:
+        _parser(None).print_help(sys.stderr)
+        raise SystemExit(2)
+    if argv[0] == "--version":
+        argv = ["version", *argv[1:]]
+    wanted = next((argument for argument in argv if not argument.startswith("-")), None)
+    try:
+        args = _parser(wanted).parse_args(argv)
+        return _load(args.command).run(args)
+    except ModuleNotFoundError as error:
+        if not _foreign(error):
+            raise
+        remedy = install_command(_extras(wanted or ""))
+        complain(f"smartgw {wanted}", f"needs {error.name}; run: {remedy}")
+    except CommandError as error:
+        complain(f"smartgw {wanted}", str(error))
+    except UnicodeEncodeError as error:
+        # Bytes of the command line that are no text have become lone surrogates.
+        if error.encoding != "utf-8":
+            raise
+        complain(f"smartgw {wanted}", "an argument is not text in UTF-8")
+        return 2
+    except KeyboardInterrupt:
+        pass
+    except BrokenPipeError:
+        # The reader has gone (`smartgw status | head`); nothing may be flushed to it at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    return 1
+
+
+def _parser(wanted: str | None) -> Parser:
+    """Return the parser. Commands other than the wanted one have no options in it."""
+    return make_parser(() if wanted is None else (wanted,))
+
+
+def make_parser(wanted: Collection[str]) -> Parser:
+    """Return the parser with the options of the wanted commands, or with the help of all."""
+    parser = Parser("smartgw", description=DESCRIPTION, epilog=EXAMPLES)
+    parser.add_argument("--version", action="store_true", help="show version, source and build")
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
+    for name in COMMANDS:
+        if name in wanted:
+            module = _load(name)
+            command = _add(commands, name, Action(module.HELP, module.EXAMPLES, module.ARGUMENTS))
+            command.set_defaults(usage_error=command.error)
+            if listed := getattr(module, "ACTIONS", None):
+                actions = command.add_subparsers(dest="action", metavar="ACTION")
+                added = {action: _add(actions, action, each) for action, each in listed.items()}
+                # Without an action, the command lists.
+                actions.required = "list" not in added
+                if not actions.required:
+                    command.set_defaults(action="list", **vars(added["list"].parse_args([])))
+        else:
+            commands.add_parser(name, help=None if wanted else _help(name))
+    return parser
+
+
+def _add(parsers: Any, name: str, action: Action) -> Parser:
+    text = f"{action.help[:1].upper()}{action.help[1:]}."
+    parser: Parser = parsers.add_parser(
+        name, help=action.help, description=text, epilog=action.examples
+    )
+    for flags, settings in action.arguments:
+        parser.add_argument(*flags, **settings)
+    return parser
+
+
+def _load(name: str) -> Command:
+    return cast(Command, importlib.import_module(COMMANDS[name][0]))
+
+
+def is_installed(name: str) -> bool:
+    """Return whether a command has the extras that its arguments need."""
+    try:
+        _load(name)
+    except ModuleNotFoundError as error:
+        if not _foreign(error):
+            raise
+        return False
+    return True
+
+
+def _help(name: str) -> str:
+    try:
+        return _load(name).HELP
+    except ModuleNotFoundError as error:
+        if not _foreign(error):
+            raise
+        return f"needs the extra [{_extras(name)}]"
+
+
+def _foreign(error: ModuleNotFoundError) -> bool:
+    return not (error.name or "smartgw").startswith("smartgw")
+
+
+def _extras(name: str) -> str:
+    return (name in COMMANDS and COMMANDS[name][1]) or "gateway"

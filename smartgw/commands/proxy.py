@@ -1,0 +1,265 @@
+"""`smartgw proxy`: serves one app at its domain, with HTTPS, on a new machine (17.32).
+
+It runs a bus, a gateway and the app's sidecar, and reports what is missing until the site is
+served.
+"""
+
+import argparse
+import contextlib
+import errno
+import importlib
+import json
+import os
+import shlex
+import socket
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from smartgw.base.hostnames import canonical_hostname
+from smartgw.base.os.scratch import ScratchFolder, write_private
+from smartgw.base.settings.load import split_host_port
+from smartgw.base.settings.values import is_email
+from smartgw.cli import progress
+from smartgw.cli.client import ApiEndpoint, Unreachable, ask, done
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import report
+from smartgw.cli.parser import app_address, argument, between, checked
+from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_for
+from smartgw.commands.demo.main import Interrupted, Signals
+from smartgw.commands.host.join import LIMIT
+from smartgw.commands.proxy_files import APP, HOST, SiteFiles, every_address, plan_site
+from smartgw.features.apps.cli.apps import MEMBERS
+from smartgw.features.certificates.cli import root_path
+
+HELP = "serve one app at its domain, with HTTPS, from nothing"
+EXAMPLES = """\
+The domain's DNS must lead to this machine. The certificate is ordered from Let's Encrypt, whose
+terms you accept by running this. Names below .localhost and .test get one of your own authority.
+
+Ctrl-C ends it and leaves nothing. Let's Encrypt signs the same names five times a week, so name a
+folder with --save for a site that stays: the next start has its certificate at once. The folder
+also has the configuration, and units with which systemd runs the site.
+
+examples:
+  smartgw proxy --from shop.example.com --to http://127.0.0.1:3000
+  smartgw proxy --from example.com --from www.example.com \\
+    --to http://127.0.0.1:3000 --save site
+"""
+_START_SECONDS: Final = 60.0
+_LOOK_SECONDS: Final = 0.25
+
+
+def run(args: argparse.Namespace) -> int:
+    signals = Signals()
+    for option, port in (("--http-port", args.http_port), ("--https-port", args.https_port)):
+        _check_port(option, port)
+    with _folder(args.save) as folder:
+        # Forked before anything else: it ends what is left should this process be killed.
+        guard = ProcessGuard()
+        children: list[Child] = []
+        try:
+            ca = None if args.authority_ca is None else args.authority_ca.absolute()
+            ports = args.http_port, args.https_port
+            files = plan_site(folder, str(args.to), ports, args.authority, ca, contact=args.email)
+            files.write()
+            for name, command in files.commands().items():
+                log = folder / f"{name}.log"
+                ours = command[0] == sys.executable
+                if ours:  # what gateway and sidecar need is imported once, while the bus starts
+                    importlib.import_module("smartgw.app")
+                children.append(Child(name, command, log, guard, os.environ, imported=ours))
+            progress.show("starting ...")
+            gateway = ApiEndpoint(files.internal)
+            wait_for(
+                lambda: _registered(gateway, args.names, signals),
+                *(children, _START_SECONDS, "the gateway's answer"),
+            )
+            _watch(_Site(files, args, gateway), children, signals, as_json=args.json)
+        except Interrupted:
+            return 1
+        except Died as died:
+            raise CommandError(str(died)) from None
+        except FileExistsError as error:
+            raise CommandError(f"{error}; choose another --save, or remove it") from None
+        except FileNotFoundError as error:
+            raise CommandError(str(error)) from None
+        finally:
+            progress.clear()
+            # The bus last, for the others say goodbye on it.
+            so_far = signals.count
+            for group in (children[1:], children[:1]):
+                end(group, lambda: signals.count > so_far)
+            guard.close()
+    return 0
+
+
+def _check_port(option: str, port: int) -> None:
+    """Raise CommandError with a remedy if a port cannot be used."""
+    for address in every_address(port):
+        host, _ = split_host_port(address)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if ":" in host:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            try:
+                probe.bind((host, port))
+                probe.listen(1)
+            except PermissionError:
+                raise CommandError(
+                    f"port {port} is for root only; allow it to everybody: "
+                    f"sudo sysctl net.ipv4.ip_unprivileged_port_start={port}"
+                ) from None
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise CommandError(f"port {port}: {error.strerror}") from None
+                raise CommandError(
+                    f"another program listens at port {port}; `ss -ltnp` as root names it. End "
+                    f"it, or choose another port with {option}"
+                ) from None
+
+
+@contextlib.contextmanager
+def _folder(named: Path | None) -> Iterator[Path]:
+    if named is None:
+        with ScratchFolder() as scratch:
+            yield scratch.path
+        return
+    try:
+        named.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise CommandError(f"{named} cannot be used: {error.strerror}") from None
+    yield named.absolute()
+
+
+def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) -> bool:
+    """Register the app and its domains. Return False if the gateway is not ready for that."""
+    signals.check()
+    path = f"/api/v3/apps/{APP}"
+    wanted: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": LIMIT}
+    try:
+        answer = ask(gateway, "PUT", path, wanted, {"If-None-Match": "*"})
+        if answer.status == 412:
+            # Kept in a folder: what else was decided about it stays.
+            answer = ask(gateway, "GET", path)
+            wanted = {name: done(answer)[name] for name in MEMBERS} | wanted
+            answer = ask(gateway, "PUT", path, wanted, {"If-Match": str(answer.etag)})
+    except Unreachable:
+        return False
+    if answer.status == 503:
+        return False
+    done(answer, (200, 201))
+    return True
+
+
+class _Site:
+    """Finds out why the app is not served yet."""
+
+    def __init__(self, files: SiteFiles, args: argparse.Namespace, gateway: ApiEndpoint) -> None:
+        self._gateway, self._to, self._names = gateway, args.to, args.names
+        self._roots = files.folder / "root.pem"
+        port = "" if files.https_port == 443 else f":{files.https_port}"
+        self.urls = [f"https://{name}{port}/" for name in args.names]
+
+    def trust(self) -> list[str]:
+        """Write the roots of the gateway's own authority, if it signs. Return how to use them."""
+        roots: dict[str, str] = {}
+        with contextlib.suppress(Unreachable):
+            for name in self._names:
+                roots |= done(ask(self._gateway, "GET", root_path(name)))["roots"]
+        if not roots:
+            return []
+        write_private(self._roots, "".join(roots.values()))
+        return [
+            "Its certificate is from an authority of your own, which browsers do not know:",
+            f"  curl --cacert {shlex.quote(str(self._roots))} {self.urls[0]}",
+        ]
+
+    def missing(self) -> str | None:
+        """Return what the user has to do, "" if waiting is enough, or None if everything works."""
+        try:
+            socket.create_connection((self._to.host, self._to.port), 5).close()
+        except OSError:
+            return f"nothing listens at {self._to}: start your app"
+        try:
+            found = done(ask(self._gateway, "GET", "/api/v3/certificates"))["certificates"]
+            for one in found:
+                if one["name"] in self._names and one["state"] in ("missing", "ordering"):
+                    parts = filter(None, (one["reason"], one["hint"]))
+                    why = "; ".join(parts)
+                    return f"{one['name']} has no certificate: {why}" if why else ""
+            if not {one["name"] for one in found}.issuperset(self._names):
+                return ""
+            host = ask(self._gateway, "GET", f"/api/v3/hosts/{HOST}")
+            ready = ask(self._gateway, "GET", "/readyz").status == 200
+        except Unreachable:
+            return ""
+        serving = ready and host.status == 200 and host.body["state"] == "healthy"
+        return None if serving else ""
+
+
+def _watch(site: _Site, children: Sequence[Child], signals: Signals, *, as_json: bool) -> None:
+    """Report what is missing after each change, until a signal arrives. Raises Died."""
+    told: str | None = ""
+    while not signals.count:
+        if (missing := site.missing()) and missing != told:
+            progress.clear()
+            report([missing], sys.stderr)
+        elif missing is None and told is not None:
+            progress.clear()
+            print(json.dumps({"urls": site.urls}) if as_json else "\n".join(site.urls), flush=True)
+            sys.stderr.writelines(f"{line}\n" for line in site.trust())
+        elif missing == "" and not told:
+            progress.show("ordering a certificate ...")
+        told = told if missing == "" else missing
+        for child in children:
+            if child.ended():
+                raise Died(child.report())
+        time.sleep(_LOOK_SECONDS)
+
+
+def _email(text: str) -> str:
+    if not is_email(text):
+        raise ValueError(f"{text!r} is not an email address such as ops@example.com")
+    return text
+
+
+ARGUMENTS = (
+    argument(
+        "--from",
+        dest="names",
+        metavar="HOSTNAME",
+        type=checked(canonical_hostname),
+        action="append",
+        required=True,
+        help="the domain; give the option again for further ones",
+    ),
+    argument(
+        "--to", metavar="URL", type=checked(app_address), required=True, help="where the app is"
+    ),
+    argument("--save", metavar="DIR", type=Path, help="keep everything in this folder"),
+    argument(
+        "--http-port", metavar="PORT", type=between(1, 65_535), default=80, help="default: 80"
+    ),
+    argument(
+        "--https-port", metavar="PORT", type=between(1, 65_535), default=443, help="default: 443"
+    ),
+    argument(
+        "--authority",
+        metavar="URL",
+        default="letsencrypt",
+        help="another authority's ACME directory, or `local` for one of your own",
+    ),
+    argument(
+        "--authority-ca", metavar="FILE", type=Path, help="PEM file with the root of its own HTTPS"
+    ),
+    argument(
+        "--email",
+        metavar="ADDRESS",
+        type=checked(_email),
+        help="contact address for the ACME account; some CAs require one",
+    ),
+    argument("--json", action="store_true", help="print the URLs as JSON"),
+)

@@ -1,0 +1,209 @@
+"""The files of a site on one machine, which `smartgw proxy` uses and `--save` keeps (17.32).
+
+With these files, systemd can serve the site without the command.
+"""
+
+import json
+import os
+import re
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from smartgw.base.os.scratch import write_private
+from smartgw.commands.demo.cluster import (
+    BASE_DOMAIN,
+    INTERNAL_PORT,
+    NATS_PORT,
+    Ports,
+    fresh_key,
+    has_ipv6,
+    nats_binary,
+    toml,
+)
+from smartgw_hosts import keyfile
+from smartgw_hosts.bus.user_key import user_key
+from smartgw_hosts.protocol.enrolment import enrolment_entry
+
+APP: Final = "site"
+HOST: Final = "site-1"
+_HOST_PORT: Final = 9_000
+_CONTACT_LINE: Final = re.compile(r"^contact = .*\n", re.MULTILINE)
+_PORTS: Final = "ports.json"
+_UNIT: Final = """\
+# Written by `smartgw proxy`. To have systemd run the site:
+#   sudo systemctl enable --now {folder}/*.service
+[Unit]
+Description={what}
+Wants=network-online.target
+After=network-online.target
+
+[Service]
+ExecStart={command}
+User={user}
+Restart=always
+RestartSec=1
+LimitNOFILE=200000
+# For ports below 1024.
+AmbientCapabilities=CAP_NET_BIND_SERVICE
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=multi-user.target
+"""
+_PLAIN: Final = re.compile(r"[\w@+=:,./-]+", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteFiles:
+    """The files of one app and its gateway. `plan_site` chooses the ports.
+
+    Attributes:
+        to: URL of the app.
+        authority: as in `certs.authorities`.
+        authority_ca: as the setting with this name.
+        contact: as in `certs.contact`.
+    """
+
+    folder: Path
+    to: str
+    http_port: int
+    https_port: int
+    authority: str
+    authority_ca: Path | None
+    internal_port: int
+    nats_port: int
+    host_port: int
+    contact: str | None = None
+
+    @property
+    def internal(self) -> str:
+        """The address of the gateway's API."""
+        return f"127.0.0.1:{self.internal_port}"
+
+    def commands(self) -> dict[str, list[str]]:
+        """Return the commands for the bus, the gateway and the sidecar, by name."""
+        gateway = [sys.executable, "-m", "smartgw"]
+        host = {
+            **{"app": APP, "to": self.to, "listen": f"127.0.0.1:{self.host_port}"},
+            **{"cluster": APP, "id": HOST, "key": str(self.folder / "host.seed")},
+            **{"bus": self._bus, "bus-nkey": str(self._bus_seed)},
+            **{"gateway": f"http://{self.internal}"},
+        }
+        options = (word for name, value in host.items() for word in (f"--{name}", value))
+        return {
+            "bus": [nats_binary(), "-c", str(self.folder / "nats.conf")],
+            "gateway": [*gateway, "serve", "--config", str(self.folder / "smartgw.toml")],
+            "host": [*gateway, "host", *options],
+        }
+
+    def write(self) -> None:
+        """Write the missing files. Raises FileExistsError if the folder has other settings."""
+        texts = {"smartgw.toml": self._settings(), "nats.conf": self._nats()}
+        for name, command in self.commands().items():
+            texts[f"smartgw-{name}.service"] = _UNIT.format(
+                folder=self.folder,
+                what=f"Smart Gateway: {name} of {self.folder.name}",
+                command=" ".join(map(_quoted, command)),
+                user=os.geteuid(),
+            )
+        for name, text in texts.items():
+            path = self.folder / name
+            if not path.exists():
+                continue
+            saved = path.read_text(encoding="utf-8")
+            # A new contact address is the only change that may replace a saved setting.
+            if _CONTACT_LINE.sub("", saved) != _CONTACT_LINE.sub("", text):
+                raise FileExistsError(f"{path} has other settings")
+            if self.contact is None:
+                texts[name] = saved
+        for seed in ("host.seed", "cluster.seed"):
+            if not (self.folder / seed).exists():
+                fresh_key(self.folder / seed)
+        key = keyfile.load(self.folder / "host.seed").public_key
+        texts["enrolment.toml"] = enrolment_entry(HOST, key, APP, [APP])
+        texts[_PORTS] = json.dumps([self.internal_port, self.nats_port, self.host_port])
+        for name, text in texts.items():
+            write_private(self.folder / name, text)
+
+    @property
+    def _bus_seed(self) -> Path:
+        return self.folder / "bus.seed"
+
+    @property
+    def _bus(self) -> str:
+        return f"nats://127.0.0.1:{self.nats_port}"
+
+    def _settings(self) -> str:
+        top = {
+            "cluster": APP,
+            "gateway": f"{APP}-gateway",
+            "base_domains": [BASE_DOMAIN],
+            "host_networks": ["127.0.0.0/8"],
+        }
+        certs: dict[str, object] = {"authorities": [self.authority]}
+        if self.authority_ca is not None:
+            certs["authority_ca"] = str(self.authority_ca)
+        if self.contact is not None:
+            certs["contact"] = self.contact
+        sections: dict[str, dict[str, object]] = {
+            "listen": {
+                "http": every_address(self.http_port),
+                "https": every_address(self.https_port),
+                "internal": self.internal,
+            },
+            "certs": certs,
+            # The domains are the operator's own, wherever they lead.
+            "domains": {"networks": ["0.0.0.0/0", "::/0"]},
+            "bus": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
+            "discovery": {"heartbeat": 1.0, "missed": 15},
+            "trust": {"mode": "enrolment", "file": str(self.folder / "enrolment.toml")},
+            "identity": {"seed_file": str(self.folder / "cluster.seed")},
+            "state": {"dir": str(self.folder / "state"), "bucket": "smartgw", "replicas": 1},
+            # A line a request would fill the disk of who forgets it.
+            "log": {"access": "off"},
+            # No load balancer has to see that it ends, and Ctrl-C waits for no endless stream.
+            "processes": {"unready_wait": 0, "drain_streams": 0},
+        }
+        return toml(top) + "".join(f"\n[{name}]\n{toml(each)}" for name, each in sections.items())
+
+    def _nats(self) -> str:
+        kept = json.dumps(str(self.folder / "nats"))
+        bounds = "max_memory_store: 64MB, max_file_store: 1GB"
+        listen = f'listen: "127.0.0.1:{self.nats_port}"'
+        # Other users of this machine reach it, too.
+        access = f"authorization {{ users: [{{ nkey: {user_key(self._bus_seed)} }}] }}"
+        return f"{listen}\n{access}\njetstream {{ store_dir: {kept}, {bounds} }}\n"
+
+
+def plan_site(
+    folder: Path,
+    to: str,
+    ports: tuple[int, int],
+    authority: str,
+    authority_ca: Path | None,
+    *,
+    contact: str | None = None,
+) -> SiteFiles:
+    """Return the files of a site. `ports` are those for HTTP and HTTPS.
+
+    The other ports are those in the folder's files, or free ones.
+    """
+    try:
+        others = json.loads((folder / _PORTS).read_bytes())
+    except FileNotFoundError:
+        others = map(Ports().choose, (INTERNAL_PORT, NATS_PORT, _HOST_PORT))
+    internal, nats, host = others
+    return SiteFiles(folder, to, *ports, authority, authority_ca, internal, nats, host, contact)
+
+
+def every_address(port: int) -> list[str]:
+    """Return the addresses for a port on all interfaces, IPv4 and IPv6."""
+    return [f"0.0.0.0:{port}", *([f"[::]:{port}"] if has_ipv6() else [])]
+
+
+def _quoted(word: str) -> str:
+    """Return a word quoted for systemd (systemd.service(5), "Command lines")."""
+    escaped = word.replace("%", "%%").replace("$", "$$")
+    return escaped if _PLAIN.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

@@ -1,0 +1,394 @@
+"""`smartgw status`: shows what is wrong, then every cluster and gateway (contract 17.22)."""
+
+import argparse
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from smartgw.base.telemetry.problem import Severity, same_problems, urgency
+from smartgw.cli import client as gateways
+from smartgw.cli import installation
+from smartgw.cli import output as layout
+from smartgw.cli.client import WHERE, ApiEndpoint, Unreachable
+from smartgw.cli.output import clean, duration, plural
+from smartgw.cli.parser import argument
+
+HELP = "show what is wrong and what to do, then every cluster and gateway"
+
+WATCH_INTERVAL = 2.0
+MAX_ROWS = 60
+MAX_PROBLEMS = 10
+
+EXAMPLES = WHERE
+ARGUMENTS = (
+    argument("--gateways", action="store_true", help="also each gateway and its parts"),
+    argument("--hosts", action="store_true", help="also the hosts, with their states and why"),
+    argument("--apps", action="store_true", help="also the announced apps, with their hosts"),
+    argument("--watch", action="store_true", help="again every 2 s, until Ctrl-C"),
+    *gateways.GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    endpoints = gateways.endpoints(args)
+    try:
+        while True:
+            code = _show(endpoints, args)
+            if not args.watch:
+                return code
+            time.sleep(WATCH_INTERVAL)
+    except KeyboardInterrupt:
+        return 0
+
+
+def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+    def details(endpoint: ApiEndpoint) -> dict[str, Any]:
+        status = ask(endpoint)
+        pages = gateways.pages([endpoint], "/api/v3/hosts")
+        most = None if args.json else int(args.hosts)
+        hosts = [host for page in islice(pages, most) for host in page["hosts"]]
+        problems = gateways.done(gateways.ask(endpoint, "GET", "/api/v3/problems"))["problems"]
+        return {"status": status, "hosts": hosts, "problems": problems}
+
+    found = gateways.ask_each(
+        endpoints, lambda one: {**details(one), "installation": installation.read(one)}
+    )
+    answered = [
+        (endpoint, gateway.pop("installation"))
+        for endpoint, gateway in zip(endpoints, found, strict=True)
+        if "error" not in gateway
+    ]
+    overview = installation.merge([overview for _, overview in answered])
+    if args.gateways or args.hosts or args.apps or args.json:
+        relayed, _ = installation.others(answered, every_gateway=args.gateways)
+        found += gateways.ask_each(relayed, details)
+    if args.json:
+        print(json.dumps({"gateways": found, "installation": overview}), flush=True)
+    else:
+        told = [gateway for gateway in found if "error" not in gateway]
+        silent = len(found) - len(told)
+        if args.watch and sys.stdout.isatty():
+            # Those that do not answer are named below, in up to two lines each.
+            layout.redraw(_lines(told, overview, silent, args), 2 * silent)
+        else:
+            layout.show(_lines(told, overview, silent, args))
+        sys.stdout.flush()
+    return gateways.name_silent("status", found)
+
+
+def _lines(
+    told: Sequence[Mapping[str, Any]],
+    overview: installation.Overview,
+    silent: int,
+    args: argparse.Namespace,
+) -> Iterator[str]:
+    """Yield the lines about the gateways that have answered. `silent` others have not."""
+    if told:
+        problems = [gateway["problems"] for gateway in told]
+        present = present_problems(problems)
+        warnings = list(islice(installation.warnings(overview), MAX_PROBLEMS))
+        if silent and not present:
+            yield "Not all gateways answer. The others report no problem yet."
+        elif present or not warnings:
+            yield from problems_list(problems)
+        yield from warnings
+        clusters = installation.clusters_rows(overview, present)
+        yield from ("", *layout.table([installation.CLUSTER_HEADS, *clusters]))
+        yield from ("", *installation.gateways_table(overview))
+        if nats := list(nats_lines(told[0]["status"])):
+            yield from ("", *nats)
+    for gateway in told:
+        status = gateway["status"]
+        if args.gateways:
+            yield from ("", *head(status))
+        if args.hosts:
+            total = status["hosts"]["total"]
+            yield from ("", *_of(status), *hosts_table(gateway["hosts"], total))
+        if args.apps:
+            yield from ("", *_of(status), *apps_table(status))
+
+
+def ask(endpoint: ApiEndpoint) -> dict[str, Any]:
+    """Return the status of a gateway.
+
+    Raises Unreachable without a response, and CommandError for a refusal, both with a remedy.
+    """
+    answer = gateways.ask(endpoint, "GET", "/api/v3/status")
+    if answer.status == 404:
+        raise Unreachable(
+            f"{endpoint.address} answered /api/v3/status with 404; "
+            "name the internal listener of a gateway with --endpoint HOST:PORT"
+        )
+    found: dict[str, Any] = gateways.done(answer)
+    return found
+
+
+def present_problems(told: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
+    """Return the problems that several gateways list, each once, the most urgent first."""
+    present = (one for problems in told for one in problems if one["resolved_at"] is None)
+    return sorted((same[0] for same in same_problems(present, _identity)), key=_urgency)
+
+
+def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:
+    subject = problem["subject"]
+    return problem["id"], subject["kind"], subject["name"], problem["message"]
+
+
+def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
+    severity, kind = Severity(problem["severity"]), problem["subject"]["kind"]
+    return urgency(severity, problem.get("requests", 0), kind), problem["since"]
+
+
+def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
+    """Yield the lines about the problems that several gateways list."""
+    ordered = present_problems(told)
+    if not ordered:
+        yield "Nothing is wrong."
+        return
+    columns = layout.width()
+    counts = Counter(problem["id"] for problem in ordered)
+    for problem in ordered[:MAX_PROBLEMS]:
+        message = problem["message"]
+        if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
+            # Most messages do not name their gateway, and would look like duplicates.
+            message = f"{problem['subject']['name']}: {message}"
+        yield from layout.beside(f"{problem['severity']:<9} ", clean(message), columns)
+        since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
+        more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
+        effect = f"{since}{more} {clean(problem['effect'])}"
+        lines = (effect, *_next(clean(problem["next"]), columns), f"More: {problem['runbook']}")
+        for text in lines:
+            yield from layout.beside(" " * 10, text, columns)
+    if len(ordered) > MAX_PROBLEMS:
+        yield f"... and {len(ordered) - MAX_PROBLEMS} more (--json shows all)"
+
+
+def _next(text: str, columns: int) -> Sequence[str]:
+    """Return the next step. A command that does not fit behind its text stands alone, to copy."""
+    before, colon, command = text.rpartition(": ")
+    if not colon or len(text) <= columns - 16:
+        return (f"Next: {text}",)
+    return f"Next: {before}:", f"  {command}"
+
+
+def _of(status: Mapping[str, Any]) -> Iterable[str]:
+    yield f"{status['gateway']['id']} of cluster {status['gateway']['cluster']}"
+
+
+def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]:
+    """Yield the lines about the hosts, the first of `total`."""
+    if not hosts:
+        yield "no host has announced itself"
+        return
+    # What needs a look comes first.
+    ordered = sorted(hosts, key=lambda host: (host["state"] == "healthy", host["host_id"]))
+    rows = [("HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON")]
+    for host in ordered[:MAX_ROWS]:
+        # Nobody dials a host with tunnels: its address is that of a gateway.
+        address = "-" if host.get("tunnels") else host["address"].removeprefix("http://")
+        if host.get("pending_address"):
+            address += f" -> {host['pending_address']}"
+        apps = ", ".join(host["apps"][:4]) + (", ..." if len(host["apps"]) > 4 else "")
+        rows.append(
+            (
+                host["host_id"],
+                host["state"],
+                " ".join(duration(host["since_seconds"]).split()[:2]),
+                address,
+                apps or "-",
+                _reason(host),
+            )
+        )
+    yield from layout.table(rows)
+    if total > len(rows) - 1:
+        yield f"... and {total - len(rows) + 1} more (--json shows all)"
+
+
+def head(status: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about one gateway. Missing sections are omitted."""
+    if gateway := status.get("gateway"):
+        facts = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
+        if version := gateway.get("version"):
+            facts.append(f"version {version}")
+        if gateway.get("compiled"):
+            facts.append("compiled")
+        if started := gateway.get("started_at"):
+            facts.append(f"up {duration(max(0.0, time.time() - started))}")
+        if pid := gateway.get("pid"):
+            facts.append(f"pid {pid}")
+        yield from _fact("gateway", facts)
+        yield from _fact(
+            "listens", [*gateway.get("http", []), f"internal {gateway.get('internal')}"]
+        )
+    readiness = status.get("readiness", {})
+    yield from _fact("ready", ["yes" if readiness.get("ready") else f"no: {_missing(readiness)}"])
+    if drained := status.get("gateway", {}).get("drained_hosts"):
+        undo = "smartgw drain --host ID --undo"
+        more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
+        yield from _fact("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
+    if bus := status.get("bus"):
+        facts = ["connected" if bus.get("connected") else "away"]
+        facts += [
+            plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
+        ]
+        yield from _fact("bus", facts)
+    if shared := status.get("shared"):
+        yield from _fact("state", _shared(shared))
+    if (peers := status.get("peers")) and peers["mode"] != "none":
+        yield from _fact("clusters", _clusters(peers))
+    if (zones := status.get("dns")) and (zones["zones"] or zones["listen"]):
+        yield from _fact("dns", _dns(zones))
+    if (domains := status.get("domains")) and domains["claims"]:
+        yield from _fact("domains", _domains(domains))
+    if certificates := status.get("certificates"):
+        yield from _fact("certs", _certificates(certificates))
+    if traffic := status.get("traffic"):
+        words = {
+            "requests": "requests",
+            "in_flight": "in flight",
+            "connections": "connections",
+            "upstream_connections": "upstream connections",
+        }
+        facts = [plural(traffic[key], word) for key, word in words.items() if key in traffic]
+        yield from _fact("traffic", [*facts, *_counts(traffic.get("by_status", {}))])
+        if own := _counts(traffic.get("own_errors", {})):
+            yield from _fact("errors", own)
+    tunnels = status.get("tunnels", {})
+    if any(tunnels.values()):
+        facts = [f"{tunnels['open']} open"]
+        for what in ("ended", "refused"):
+            facts += [f"{what}: {why}" for why in _counts(tunnels[what])]
+        yield from _fact("tunnels", facts)
+    if workers := status.get("workers"):
+        facts = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serve"]
+        restarts = sum(worker["restarts"] for worker in workers)
+        yield from _fact("workers", [*facts, *([plural(restarts, "restarts")] if restarts else [])])
+    if refused := _counts(status.get("discovery", {}).get("refused", {})):
+        yield from _fact("refused", [f"bus messages: {refused[0]}", *refused[1:]])
+    if dropped := status.get("access_log", {}).get("dropped"):
+        yield from _fact("log", [f"{plural(dropped, 'lines')} dropped"])
+
+
+def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about the NATS servers and bucket replicas that one gateway sees."""
+    nats = status.get("nats") or {}
+    servers = []
+    for server in nats.get("servers", ()):
+        address = "" if server["name"] == server["address"] else f" ({server['address']})"
+        detail = f": {server['detail']}" if server["detail"] else ""
+        servers.append(f"{server['name']}{address} {server['state']}{detail}")
+    if servers:
+        yield from _fact("NATS", servers)
+    for bucket in nats.get("buckets", ()):
+        if bucket["error"]:
+            yield from _fact("bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"])
+            continue
+        replicas = bucket["replicas"]
+        current = sum(replica["state"] in ("leader", "current") for replica in replicas)
+        facts = [f"{bucket['name']}: {current}/{bucket['configured']} replicas current"]
+        if bucket["configured"] > 1:
+            facts += [f"{replica['server']} {replica['state']}" for replica in replicas]
+        yield from _fact("bucket", facts)
+
+
+def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about the shared state."""
+    yield plural(shared["records"], "records")
+    yield f"revision {shared['revision']}"
+    yield f"digest {shared['digest'][:12]}"
+    if shared["age"] is None:
+        yield "never read"
+    elif shared["age"]:
+        yield f"{duration(shared['age'])} old"
+
+
+def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about DNS zones."""
+    if not zones["known"]:
+        yield "the zones are not known yet"
+    yield plural(zones["zones"], "zones")
+    yield plural(zones["records"], "records")
+    if zones["listen"]:
+        yield f"served at {', '.join(zones['listen'])}"
+        yield plural(zones["queries"], "questions")
+    if zones["limited"]:
+        yield f"{zones['limited']} limited"
+    if zones["faults"]:
+        yield f"{len(zones['faults'])} not in force as last written"
+
+
+def _certificates(certificates: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about certificates."""
+    states = certificates["states"]
+    yield from (f"{count} {state}" for state, count in states.items() if count)
+    if (left := certificates["seconds_left"]) is not None:
+        yield f"the first ends in {left // 86_400} days"
+    if certificates["missing"]:
+        more = ", ..." if states["missing"] > len(certificates["missing"]) else ""
+        yield f"without: {', '.join(certificates['missing'])}{more}; smartgw certs says why"
+
+
+def _domains(domains: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about custom domains."""
+    yield f"{domains['claims']} claimed"
+    if domains["missing"]:
+        more = ", ..." if domains["missing"] > len(domains["shown"]) else ""
+        names = ", ".join(domains["shown"])
+        yield f"not served: {domains['missing']} ({names}{more}); smartgw domains says why"
+
+
+def _clusters(peers: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about the directory of clusters."""
+    states = Counter(cluster["state"] for cluster in peers["clusters"])
+    yield ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none known"
+    yield f"{peers['mode']}, epoch {peers['epoch']}" if peers["epoch"] else peers["mode"]
+    if peers["mode"] == "grace":
+        yield f"confirmed {duration(peers['age_seconds'])} ago"
+    off = [name for name in ("affinity", "failover") if peers["epoch"] and not peers[name]]
+    yield from (f"{name} is off" for name in off)
+
+
+def _missing(readiness: Mapping[str, Any]) -> str:
+    return "; ".join(text.removeprefix("drain: ") for text in readiness.get("missing", []))
+
+
+def apps_table(status: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the lines about the apps that hosts announce."""
+    apps = status.get("apps", {})
+    domains = status.get("gateway", {}).get("base_domains", [])
+    rows = [("APP", "HOSTNAME", "HOSTS")]
+    for app in apps.get("shown", [])[:MAX_ROWS]:
+        hosts = app["hosts"]
+        hostname = app.get("hostname") or (f"{app['app_id']}.{domains[0]}" if domains else "-")
+        rows.append((app["app_id"], hostname, ", ".join(_counts(hosts)) or "none"))
+    if len(rows) > 1:
+        yield from layout.table(rows)
+    if (more := apps.get("total", 0) - len(rows) + 1) > 0:
+        yield f"... and {more} more (--json shows more)"
+
+
+def _reason(host: Mapping[str, Any]) -> str:
+    refused = [
+        f"{app['app_id']}: {app['reason']}"
+        for app in host.get("refused_apps", [])
+        if app["reason"] != host["reason"]
+    ]
+    more = f" (and {len(refused) - 2} more)" if len(refused) > 2 else ""
+    why, detail = host["reason"], host.get("detail")
+    if detail and detail not in why:
+        why += f" ({detail})"
+    moving = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
+    return "; ".join([why, *moving, *refused[:2]]) + more
+
+
+def _counts(counts: Mapping[str, int]) -> list[str]:
+    return [f"{name} {count}" for name, count in sorted(counts.items()) if count]
+
+
+def _fact(name: str, facts: Iterable[object]) -> Iterable[str]:
+    parts = [clean(str(fact)) for fact in facts]
+    return layout.packed(f"{name:<9} ", parts, " · ", layout.width())

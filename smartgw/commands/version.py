@@ -1,0 +1,61 @@
+"""`smartgw version`: shows version, source and build, and verifies the installed files."""
+
+import argparse
+import json
+import platform
+from importlib.metadata import version
+
+from smartgw.base.build import native, record
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument
+
+HELP = "show version, source and build, and verify the files"
+EXAMPLES = """\
+`source` is a hash of all source files. A wheel, an image and a clone of the same source show the
+same one.
+
+examples:
+  smartgw version               the same as smartgw --version
+  smartgw version --verify      name each file that has changed since the build
+"""
+ARGUMENTS = (
+    argument("--verify", action="store_true", help="compare the files with the build record"),
+    argument("--json", action="store_true", help="print JSON"),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    try:
+        built = record.read()
+        shown = built or record.of_source()
+        differences = record.differences(built) if built and args.verify else None
+    except (OSError, ValueError) as error:
+        raise CommandError(str(error)) from None
+    if args.verify and built is None:
+        raise CommandError("there is no build record; in a clone, run: git status")
+    facts = {
+        "version": version("smart-gateway"),
+        "commit": shown.commit or None,
+        "source": shown.digest,
+        "tools": shown.tools,
+        "python": platform.python_version(),
+        "compiled": native.active(),
+        "differences": differences,
+    }
+    if args.json:
+        print(json.dumps(facts))
+    else:
+        tools = ", ".join(f"{name} {number}" for name, number in shown.tools.items())
+        compiled = "compiled" if native.active() else "not compiled"
+        print(f"smartgw {facts['version']}")
+        print(f"commit  {shown.commit or 'unknown'}")
+        print(f"source  {shown.digest}")
+        print(f"build   {tools or 'none, it runs from the source'}")
+        print(f"python  {facts['python']} on {platform.machine()}, data path {compiled}")
+        for name, how in (differences or {}).items():
+            print(f"{how:<7} {name}")
+        if differences == {}:
+            print(f"all {len(shown.sources) + len(shown.compiled)} files are as they were built")
+    if differences:
+        raise CommandError("the files are not as they were built; install the wheel again")
+    return 0

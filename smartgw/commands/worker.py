@@ -1,0 +1,55 @@
+"""`smartgw worker`: runs one worker process of `smartgw serve` (11.1).
+
+Only `smartgw serve` starts it.
+"""
+
+import argparse
+import logging
+import socket
+
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument
+from smartgw.cli.process import log_to_stderr, open_many_files, quiet_loop
+
+LISTENERS = {
+    "http": "to accept from",
+    "https": "to accept TLS from",
+    "links": "for links of peers",
+    "edge": "for requests from an edge proxy",
+    "trusted": "for callers inside the platform",
+}
+HELP = "carry traffic for `smartgw serve`, which starts it by itself"
+EXAMPLES = "Nobody else needs it."
+ARGUMENTS = (
+    argument("--channel", type=int, required=True, help="descriptor to the parent"),
+    argument("--parent", type=int, required=True, help="the parent's process id"),
+    *(
+        argument(f"--{name}", type=int, action="append", default=[], help=f"descriptor {text}")
+        for name, text in LISTENERS.items()
+    ),
+    argument("--json", action="store_true", help="write stderr as JSON lines"),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    import uvloop
+
+    from smartgw.base.os.parent import exit_with_parent
+    from smartgw.proxy.worker.main import Worker, inherited
+
+    if not exit_with_parent(args.parent):
+        raise CommandError("only `smartgw serve` starts workers, and it has ended")
+    log_to_stderr("info", as_json=args.json)
+    open_many_files()
+    try:
+        end = socket.socket(fileno=args.channel)
+        listeners = [inherited(name, fd) for name in LISTENERS for fd in getattr(args, name)]
+    except OSError as error:
+        raise CommandError(f"a descriptor is not there: {error.strerror}") from None
+
+    async def work() -> None:
+        quiet_loop(logging.getLogger("smartgw"))
+        await Worker(listeners).run(end)
+
+    uvloop.run(work())
+    return 0

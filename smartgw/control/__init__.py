@@ -1,0 +1,1 @@
+"""The control plane that features plug into. It knows no particular feature."""

@@ -1,0 +1,207 @@
+"""Writes the audit log: one JSON line for each change (10.1).
+
+The line is written before the response is sent. A failure to write is counted and reported, but
+does not undo the change. The log has no secrets. A file that was moved away is created again.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import queue
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from smartgw.control.api.responses import rfc3339
+from smartgw.control.health.changes import ReportedChange
+from smartgw.control.health.events import named
+from smartgw.proxy.auth.jwt import Caller
+from smartgw.state.interface import authorship
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+
+MAX_LINE: Final = 64 << 10
+"""Maximum length in bytes. A longer line omits `before` and `after`."""
+_MAX_WAITING: Final = 256
+_TIMEOUT: Final = 2.0
+"""Seconds that a change waits for its line. A slower disk writes it later."""
+
+_Lines = Sequence[Mapping[str, Any]]
+_log = logging.getLogger(__name__)
+
+
+class Audit:
+    """Writes to `sink`: "stderr", "stdout", "off" or a path. `written` and `lost` count lines.
+
+    `on_change` is called with each change, also without a sink.
+    """
+
+    def __init__(
+        self,
+        sink: str,
+        gateway: str,
+        cluster: str,
+        *,
+        on_change: Callable[[ReportedChange], None] | None = None,
+    ) -> None:
+        self.written = 0
+        self.lost = 0
+        self._sink = sink
+        self._names = {"gateway": gateway, "cluster": cluster}
+        self._on_change = on_change
+        self._log = RateLimitedLogger(60.0, _log)
+        self._waiting = 0
+        self._lines: queue.SimpleQueue[tuple[_Lines, Callable[[str], None]] | None]
+        self._lines = queue.SimpleQueue()
+        # Not of a pool: a sink that takes nothing must hold up neither others nor the end.
+        self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
+        self._running = False
+
+    def close(self) -> None:
+        """End the thread after it has written all lines."""
+        if self._running:
+            self._lines.put(None)
+
+    async def note(
+        self,
+        caller: Caller,
+        request_id: str,
+        action: str,
+        subject: Mapping[str, str],
+        before: Any,
+        after: Any,
+    ) -> None:
+        """Write a line for an action, such as "app.replace", on `subject`.
+
+        `before` and `after` are JSON values. Never raises an error of the disk.
+        """
+        changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
+        line = self._noted(caller, request_id, action, changed, before, after)
+        await self._wait({**line, **subject, "before": before, "after": after})
+
+    async def note_all(
+        self, caller: Caller, request_id: str, action: str, records: Sequence[Mapping[str, Any]]
+    ) -> None:
+        """Write a line for each record of one change. Each has `record`, `before` and `after`."""
+        before = {one["record"]: one["before"] for one in records}
+        after = {one["record"]: one["after"] for one in records}
+        line = self._noted(caller, request_id, action, named(before), before, after)
+        await self._wait(*({**line, **one, "action": action} for one in records))
+
+    def event(self, action: str, members: Mapping[str, Any]) -> None:
+        """Write a line on what has become of a change, without waiting for the disk."""
+        self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **members})
+
+    def _noted(
+        self, caller: Caller, request_id: str, action: str, changed: str, before: Any, after: Any
+    ) -> dict[str, Any]:
+        """Tell of a change, and return what all of its lines begin with."""
+        now, by = time.time(), authorship()
+        told: dict[str, Any] = {} if by is None else {"generation": by.generation, "note": by.note}
+        told = {name: value for name, value in told.items() if value}
+        if self._on_change is not None:
+            change = ReportedChange(
+                gateway=self._names["gateway"],
+                cluster=self._names["cluster"],
+                time=now,
+                request_id=request_id[:256],
+                author=caller.subject,
+                action=action,
+                subject=changed[:1000],
+                before=before,
+                after=after,
+                **told,
+            )
+            self._on_change(change)
+        return {
+            "time": rfc3339(now),
+            **self._names,
+            "issuer": caller.issuer,
+            "subject": caller.subject,
+            "request_id": request_id,
+            "action": action,
+            **told,
+        }
+
+    async def _wait(self, *lines: Mapping[str, Any]) -> None:
+        if (written := self._queue(*lines)) is not None:
+            await asyncio.wait((written,), timeout=_TIMEOUT)
+
+    def _queue(self, *lines: Mapping[str, Any]) -> "asyncio.Future[None] | None":
+        """Have lines written. Return what ends then, or None if they will not be."""
+        if self._sink == "off":
+            return None
+        if self._waiting >= _MAX_WAITING:
+            self._done("too many wait to be written", len(lines))
+            return None
+        if not self._running:
+            self._running = True
+            self._thread.start()
+        loop = asyncio.get_running_loop()
+        written: asyncio.Future[None] = loop.create_future()
+
+        def done(fault: str) -> None:
+            self._waiting -= 1
+            self._done(fault, len(lines))
+            if not written.done():
+                written.set_result(None)
+
+        self._waiting += 1
+
+        def tell(fault: str) -> None:
+            loop.call_soon_threadsafe(done, fault)
+
+        self._lines.put((lines, tell))
+        return written
+
+    def _done(self, fault: str, count: int) -> None:
+        if fault:
+            self.lost += count
+            self._log(logging.ERROR, "audit", f"audit: a line is lost: {self._sink}: {fault}")
+        else:
+            self.written += count
+
+    def _write(self) -> None:
+        while (item := self._lines.get()) is not None:
+            lines, done = item
+            fault = ""
+            try:
+                for line in lines:
+                    _append(self._sink, _line(line))
+            except (OSError, ValueError) as error:
+                fault = getattr(error, "strerror", None) or str(error)
+            # The loop may have ended meanwhile.
+            with contextlib.suppress(RuntimeError):
+                done(fault)
+
+
+def _line(members: Mapping[str, Any]) -> bytes:
+    data = json.dumps(members, separators=(",", ":")).encode() + b"\n"
+    if len(data) <= MAX_LINE or "cut" in members:
+        return data
+    return _line({**members, "before": None, "after": None, "cut": True})
+
+
+def _append(sink: str, data: bytes) -> None:
+    """Write all data at once, so that lines of several processes do not mix (O_APPEND,
+    write(2)).
+    """
+    if sink in ("stderr", "stdout"):
+        stream = sys.__stderr__ if sink == "stderr" else sys.__stdout__
+        _whole(2 if stream is None else stream.fileno(), data)
+        return
+    # Opened each time: changes are rare, and a file that was moved away is made anew.
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
+    descriptor = os.open(sink, flags, 0o640)
+    try:
+        _whole(descriptor, data)
+    finally:
+        os.close(descriptor)
+
+
+def _whole(descriptor: int, data: bytes) -> None:
+    if os.write(descriptor, data) != len(data):
+        raise OSError(0, "cut short")

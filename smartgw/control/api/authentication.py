@@ -1,0 +1,342 @@
+"""Authenticates the callers of the API by their token, never by their address (contract 10.1,
+10.2).
+
+It follows the keys of each issuer, and reads them again for an unknown key. Refusals are counted by
+reason. Tokens never appear in logs or metrics.
+"""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+
+import aiohttp
+
+from smartgw.base.http_client import fetch
+from smartgw.base.rights import Right
+from smartgw.base.settings.core import AuthConfig
+from smartgw.base.settings.values import is_keys_url
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.sign_in import PageSignIn
+from smartgw.proxy.auth.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
+from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, claimed, judge
+from smartgw_hosts.keyfile import open_at_once
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.registry.enrolment_file import file_stamp
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tasks import end
+
+_log = logging.getLogger(__name__)
+
+
+FILE_POLL_SECONDS = 1.0
+URL_POLL_SECONDS = 300.0
+RETRY_SECONDS = 15.0
+"""Delay after a failed read of a URL."""
+LEAST_SECONDS = 10.0
+"""Minimum time between two reads because of unknown keys, which anyone can send."""
+FETCH_SECONDS = 5.0
+
+Clock = Callable[[], float]
+
+
+class IssuerKeys:
+    """Follows the keys of the issuer `name`, from a file or a URL. Create it in a running loop.
+
+    Attributes:
+        source: the path or the URL.
+        keys: the keys in force, empty before the first successful read.
+        content: their JWK set, None before the first successful read.
+        fault: the error of the last read, or empty.
+    """
+
+    def __init__(
+        self, name: str, file: Path | None, url: str | None, *, clock: Clock = time.monotonic
+    ) -> None:
+        self.name = name
+        self.source = (file, url)
+        self.keys: KeySet = NO_KEYS
+        self.content: bytes | None = None
+        self.fault = ""
+        self._file = file
+        self._url = url
+        self._clock = clock
+        self._resolver = CachingResolver()
+        self._log = RateLimitedLogger(600.0, _log)
+        self._stamp: tuple[int, int, int] | None = None
+        self._asked_at = float("-inf")
+        self._good_at: float | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._following: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start to follow the source. A file is read at once."""
+        if self._file is not None:
+            self._stamp = file_stamp(self._file)
+            self._take(_content(self._file))
+        self._following = asyncio.create_task(self._follow(), name=f"keys of {self.name}")
+
+    async def stop(self) -> None:
+        """Stop following the source."""
+        await end(self._following, self._reading)
+
+    async def renew(self) -> bool:
+        """Read the source again for an unknown key, unless that was done recently.
+
+        Concurrent callers share one read. Return whether the source was read.
+        """
+        if self._reading is None:
+            if self._clock() < self._asked_at + LEAST_SECONDS:
+                return False
+            self._reading = asyncio.create_task(self._read(), name=f"renewing keys of {self.name}")
+        await asyncio.shield(self._reading)
+        return True
+
+    async def _follow(self) -> None:
+        while True:
+            if self._file is not None:
+                await asyncio.sleep(FILE_POLL_SECONDS)
+                stamp = await asyncio.to_thread(file_stamp, self._file)
+                if stamp == self._stamp:
+                    continue
+                self._stamp = stamp
+            if self._reading is None:
+                self._reading = asyncio.create_task(self._read())
+            await asyncio.shield(self._reading)
+            if self._file is None:
+                await asyncio.sleep(RETRY_SECONDS if self.fault else URL_POLL_SECONDS)
+
+    async def _read(self) -> None:
+        self._asked_at = self._clock()
+        try:
+            if self._file is not None:
+                self._take(await asyncio.to_thread(_content, self._file))
+            else:
+                url = self._url or await self._discovered()
+                found = url if isinstance(url, NoKeySet) else await _fetched(url, self._resolver)
+                self._take(found)
+        finally:
+            self._reading = None
+
+    async def _discovered(self) -> "str | NoKeySet":
+        """Return the URL of the keys, which the issuer names itself (OpenID Connect Discovery)."""
+        place = f"{self.name.rstrip('/')}/.well-known/openid-configuration"
+        found = await _fetched(place, self._resolver)
+        if isinstance(found, NoKeySet):
+            return found
+        try:
+            told = parse_object(found)
+        except ValueError as error:
+            return NoKeySet(f"describes nothing: {error}")
+        url = told.get("jwks_uri")
+        if told.get("issuer") != self.name:
+            return NoKeySet("describes another issuer; write `issuer` exactly as it does")
+        if not isinstance(url, str) or not is_keys_url(url):
+            return NoKeySet("names no https URL of its keys")
+        return url
+
+    def _take(self, content: "bytes | NoKeySet") -> None:
+        """Replace the keys."""
+        if isinstance(content, bytes):
+            try:
+                self.keys = parse_keys(content)
+            except KeysRefused as error:
+                content = NoKeySet(str(error))
+            else:
+                self.fault, self.content = "", content
+                self._good_at = self._clock()
+                return
+        self.fault = f"keys of {self.name}: {self._file or self._url or self.name} {content}"
+        in_force = "none are in force" if self._good_at is None else "the last ones stay in force"
+        self._log(logging.ERROR, "keys", f"{self.fault}; {in_force}")
+
+
+class NoKeySet(str):
+    """Why there are no keys."""
+
+    __slots__ = ()
+
+
+def _content(path: Path) -> bytes | NoKeySet:
+    try:
+        with open(path, "rb", opener=open_at_once) as file:
+            return file.read(MAX_JWKS_BYTES + 1)
+    except OSError as error:
+        return NoKeySet(f"cannot be read ({error.strerror})")
+
+
+async def _fetched(url: str, resolver: CachingResolver) -> bytes | NoKeySet:
+    try:
+        status, content, _ = await fetch(url, resolver, MAX_JWKS_BYTES, FETCH_SECONDS)
+    except TimeoutError:
+        return NoKeySet(f"did not answer within {FETCH_SECONDS:g} s")
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        return NoKeySet(f"cannot be fetched ({type(error).__name__})")
+    return content if status == 200 else NoKeySet(f"answered {status}")
+
+
+RENEWAL_SECONDS = 2.0
+"""Maximum time that a caller with an unknown key waits for a new read."""
+
+
+class Credentials:
+    """Authenticates requests. Create it in its loop, then call `start`, and `stop` at the end.
+
+    `operator` is the operator's token, which counts as a service at the internal listener.
+    `identity` returns the key that signs the operators' page in, or None. `refused` counts refusals
+    by reason.
+    """
+
+    def __init__(
+        self,
+        auth: AuthConfig,
+        operator: Operator,
+        identity: Callable[[], Identity | None] = lambda: None,
+    ) -> None:
+        self.operator = operator
+        self._identity = identity
+        self.refused: Counter[Refusal] = Counter({reason: 0 for reason in Refusal})
+        self._log = RateLimitedLogger(60.0, _log)
+        self.auth = auth
+        self._sources: dict[str, IssuerKeys] = {}
+        self._started = False
+
+    def start(self) -> None:
+        """Read the issuers' keys, and follow them."""
+        self._started = True
+        self._follow()
+
+    async def configure(self, auth: AuthConfig) -> None:
+        """Change the issuers. Unchanged ones keep their keys."""
+        self.auth = auth
+        if self._started:
+            await asyncio.gather(*(source.stop() for source in self._follow()))
+
+    async def stop(self) -> None:
+        """Stop following keys."""
+        await asyncio.gather(*(source.stop() for source in self._sources.values()))
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
+        failing = [source for source in self._sources.values() if source.fault]
+        if not failing:
+            return
+        severity = Severity.WARNING
+        effect = "Known keys are still accepted. Tokens with newer keys are refused."
+        if keyless := [source.name for source in failing if source.content is None]:
+            severity = Severity.CRITICAL
+            effect = f"No key of {', '.join(keyless)} is known, so all of its tokens are refused."
+        facts = {"why": "; ".join(source.fault for source in failing), "effect": effect}
+        yield PartFault(ProblemId.ISSUER_DOWN, facts, severity=severity)
+
+    @cached_property
+    def page(self) -> PageSignIn:
+        """Signs the operators' page in."""
+        return PageSignIn(self._identity())
+
+    def page_caller(self, fields: Sequence[str]) -> Caller | None:
+        """Return who uses the operators' page, or None for any other caller."""
+        if len(fields) != 1 or not fields[0].startswith("Bearer smartgw-page-"):
+            return None
+        return self.page.caller(fields[0], time.time())
+
+    async def service(self, fields: Sequence[str], *, internal: bool) -> Caller | None:
+        """Return the calling service, or None for any other caller.
+
+        Args:
+            fields: the request's Authorization fields.
+            internal: the request came to the internal listener.
+        """
+        if internal and self.operator.holds(fields):
+            return self.operator.caller
+        caller = await self.caller(fields)
+        if caller is not None and caller.role is not Role.SERVICE:
+            self._refuse(Refusal.NOT_A_SERVICE, caller.issuer)
+            return None
+        return caller
+
+    async def caller(self, fields: Sequence[str]) -> Caller | None:
+        """Return the calling service or session, or None."""
+        token = bearer(fields)
+        verdict = self._judge(token)
+        # A refusal is a text too, so it is asked for first.
+        may_be_new = verdict is Refusal.UNKNOWN_KEY and not isinstance(token, Refusal)
+        if may_be_new and await self._renew(token):
+            verdict = self._judge(token)
+        if isinstance(verdict, Caller):
+            return verdict
+        known = token if isinstance(token, Refusal) else claimed(token)
+        issuer = "" if isinstance(known, Refusal) else known.issuer
+        self._refuse(verdict, issuer if issuer in self._sources else "")
+        return None
+
+    def known(self, fields: Sequence[str]) -> Caller | None:
+        """Return the caller of an operation that is open to all, or None.
+
+        It uses the present keys only, and counts no refusal.
+        """
+        verdict = self._judge(bearer(fields))
+        return verdict if isinstance(verdict, Caller) else None
+
+    async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
+        """See `smartgw.proxy.auth.token_cache.IssuerSource`."""
+        source = self._sources.get(issuer)
+        if source is None:
+            return None, False
+        if source.content is None or (kid is not None and source.keys.find(kid) is None):
+            await source.renew()
+        return source.content, source.content is not None and not source.fault
+
+    def _judge(self, token: str | Refusal) -> Caller | Refusal:
+        issuers = {
+            each.issuer: Issuer(
+                each.issuer,
+                each.audience,
+                frozenset(Role(role) for role in each.roles),
+                self._sources[each.issuer].keys,
+                may=frozenset(map(Right, each.may)),
+            )
+            for each in self.auth.issuer
+            if each.issuer in self._sources
+        }
+        verdict = judge(token, issuers, now=time.time(), skew=self.auth.skew)
+        if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
+            return Refusal.ROLE_NOT_GRANTED  # it may call apps only
+        return verdict
+
+    async def _renew(self, token: str) -> bool:
+        found = claimed(token)
+        if isinstance(found, Refusal):
+            return False
+        try:
+            async with asyncio.timeout(RENEWAL_SECONDS):
+                return await self._sources[found.issuer].renew()
+        except TimeoutError:
+            return False
+
+    def _refuse(self, reason: Refusal, issuer: str) -> None:
+        self.refused[reason] += 1
+        whose = f" of {issuer}" if issuer else ""
+        text = f"API: a credential{whose} is refused: {reason.value}"
+        # A request without credentials is usually a person with curl, not an attack.
+        level = logging.INFO if reason is Refusal.MISSING else logging.WARNING
+        self._log(level, f"{reason} {issuer}", text)
+
+    def _follow(self) -> list[IssuerKeys]:
+        """Start and stop the readers for the present issuers. Return those that were removed."""
+        before, self._sources = self._sources, {}
+        for each in self.auth.issuer:
+            source = before.pop(each.issuer, None)
+            if source is None or source.source != (each.jwks_file, each.jwks_url):
+                if source is not None:
+                    before[each.issuer] = source
+                source = IssuerKeys(each.issuer, each.jwks_file, each.jwks_url)
+                source.start()
+            self._sources[each.issuer] = source
+        return list(before.values())

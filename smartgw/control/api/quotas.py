@@ -1,0 +1,212 @@
+"""Charges DNS queries over HTTP to their callers (contract 6.2, 8.5).
+
+All budgets of a query are charged together, or none. Other requests to these paths cost one unit.
+"""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from aiohttp import web
+
+from smartgw.base.client_key import caller_of
+from smartgw.base.errors import counted
+from smartgw.base.settings.limits import RatesConfig
+from smartgw.control.api.responses import CALLER, LEFT, ApiError, Handler, RateLimitFields
+from smartgw.proxy.auth.jwt import Caller, Role
+from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused, identity_key
+from smartgw.proxy.limits.budgets import Left as OfBudget
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.window import NEVER
+
+_MOST_SERVICES = 10_000
+
+
+class ServiceRates:
+    """The rate limit of each service of the platform, and of each tenant across its tokens.
+
+    `rates` returns the present settings, except for the window.
+    """
+
+    def __init__(self, rates: Callable[[], RatesConfig]) -> None:
+        self._rates = rates
+        self._span = Span.of(rates().window)
+        self._table = Table(self._span, _MOST_SERVICES)
+        self._tenants = Table(self._span, _MOST_SERVICES)
+
+    def charge(self, caller: Caller, units: int = 1) -> tuple[RateLimitFields, ApiError | None]:
+        """Charge a service for one request, or for each question in it.
+
+        Return the rate limit fields (contract 6.2), and the refusal if the limit is exceeded.
+        """
+        now = time.monotonic_ns() // 1000
+        limit = self._rates().services
+        if (tenants := caller.rights.tenants) is None:
+            window = self._table.find((caller.issuer, caller.subject), now)
+        else:
+            window = self._tenants.find(("tenants", " ".join(sorted(tenants))), now)
+        wait = window.charge(now, units, limit, self._span)
+        left = max(0, limit - window.used)
+        reset = math.ceil(window.reset(now, limit, self._span) / SECOND)
+        fields = {
+            "X-RateLimit-Limit": str(limit),
+            "X-RateLimit-Remaining": str(left),
+            "X-RateLimit-Reset": str(reset),
+            "RateLimit-Policy": f'"service";q={limit};w={math.ceil(self._rates().window)}',
+            "RateLimit": f'"service";r={left};t={reset}',
+        }
+        told = RateLimitFields("service", fields)
+        if not wait:
+            return told, None
+        taken = f"{counted(limit, 'request')} in {self._rates().window:g} s"
+        message = f"the limit of one service is {taken}"
+        if wait == NEVER:
+            return told, ApiError(400, "too_many_queries", f"{units} never fit: {message}")
+        seconds = str(math.ceil(wait / SECOND))
+        return told, ApiError(429, "rate_limited", message, fields={"Retry-After": seconds})
+
+
+DAY: Final = 86_400
+PATHS: Final = frozenset(path.decode() for path in METERED)
+CHARGED = web.RequestKey("charged", bool)
+"""Whether the request was already charged or refused."""
+CLIENT = web.RequestKey("client", str)
+"""The client's address."""
+_TOLD: Final = "X-Smartgw-Client"
+_NAMES: Final = ("gateway", "session", "session-day")
+_OF_WHAT: Final = ("requests of your address", "queries of your session", "queries a day")
+_PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
+
+
+class Metering:
+    """Charges callers.
+
+    `meter` counts together with the data path. `rates` returns the present settings.
+    """
+
+    def __init__(
+        self, meter: Callable[[], Meter], rates: Callable[[], RatesConfig], services: ServiceRates
+    ) -> None:
+        self._meter = meter
+        self._rates = rates
+        self._services = services
+
+    async def charge(self, request: web.Request, caller: Caller, units: int) -> None:
+        """Charge this number of questions.
+
+        Raises ApiError: 429, 503, or 400 for a number that always exceeds the limit.
+        """
+        if caller.role is Role.SERVICE:
+            self._charge_service(request, caller, units)
+            return
+        budgets = (self._of_address(request, units), *self._of_session(caller, units))
+        outcome = await self._meter().charge(budgets)
+        if isinstance(outcome, Refused) and outcome.wait is None:
+            # One request, as any that is wrong.
+            limit = min(budgets[place].limit for place in outcome.which)
+            message = f"{units} queries at once never fit: the limit is {limit}"
+            raise ApiError(400, "too_many_queries", message, pointer="/queries")
+        request[CHARGED] = True
+        if isinstance(outcome, Charged):
+            request[LEFT] = self._told(outcome.left)
+        elif isinstance(outcome, Refused):
+            request[LEFT] = self._told(outcome.left)
+            raise _too_many(budgets, outcome)
+        else:
+            message = "nobody can say now how much of your budgets is used; nothing was answered"
+            fields = {"Retry-After": "1"}
+            raise ApiError(503, "counters_unavailable", message, fields=fields)
+
+    async def note(self, request: web.Request) -> None:
+        """Charge one unit for a request without a question. Raises ApiError with 429."""
+        request[CHARGED] = True
+        caller = request.get(CALLER)
+        if caller is not None and caller.role is Role.SERVICE:
+            self._charge_service(request, caller, 1)
+            return
+        budgets = (self._of_address(request, 1),)
+        # Nothing is given away, so it need not wait for the store (6.6).
+        outcome = await self._meter().charge_with_fallback(budgets)
+        if isinstance(outcome, Charged | Refused):
+            request[LEFT] = self._told(outcome.left)
+        if isinstance(outcome, Refused):
+            raise _too_many(budgets, outcome)
+
+    def middleware(self, *, internal: bool) -> Any:
+        """Return the middleware that charges every request to these paths.
+
+        `internal`: the internal listener, where the client is the other end of the connection.
+        """
+
+        @web.middleware
+        async def nothing_is_free(request: web.Request, handler: Handler) -> web.StreamResponse:
+            told = None if internal else request.headers.get(_TOLD)
+            request[CLIENT] = told or request.remote or "unix"
+            if request.rel_url.raw_path not in PATHS:
+                # Of another spelling of one of them the data path has charged a unit already.
+                return await handler(request)
+            try:
+                return await handler(request)
+            except Exception:
+                if CHARGED not in request:
+                    await self.note(request)
+                raise
+
+        return nothing_is_free
+
+    # ---- budgets ----
+
+    def _of_address(self, request: web.Request, units: int) -> Budget:
+        """Return the budget that an address has for all of the gateway's own hostnames (6.2)."""
+        rates = self._rates()
+        # As the data path names it, which tells us the client.
+        key = (_NAMES[0], "", caller_of(request[CLIENT]))
+        return Budget(key, rates.own, rates.window, units)
+
+    def _of_session(self, caller: Caller, units: int) -> tuple[Budget, Budget]:
+        rates = self._rates()
+        who = identity_key(caller.issuer, caller.session_id)
+        return (
+            Budget((_NAMES[1], "", who), rates.queries, rates.window, units),
+            Budget((_NAMES[2], "", who), rates.queries_a_day, None, units),
+        )
+
+    def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:
+        request[LEFT], refused = self._services.charge(caller, units)
+        if refused is not None:
+            # What never fits is one request that is wrong.
+            request[CHARGED] = refused.status != 400
+            raise refused
+        request[CHARGED] = True
+
+    def _told(self, lefts: Sequence[OfBudget]) -> RateLimitFields:
+        window = math.ceil(self._rates().window)
+        fields: dict[str, str] = {}
+        policies, remaining = [], []
+        for prefix, name, left in zip(_PREFIXES, _NAMES, lefts, strict=False):
+            for word, number in (
+                ("Limit", left.limit),
+                ("Remaining", left.remaining),
+                ("Reset", left.reset),
+            ):
+                fields[f"{prefix}-{word}"] = str(number)
+            seconds = DAY if name == _NAMES[2] else window
+            policies.append(f'"{name}";q={left.limit};w={seconds}')
+            remaining.append(f'"{name}";r={left.remaining};t={left.reset}')
+        fields["RateLimit-Policy"] = ", ".join(policies)
+        fields["RateLimit"] = ", ".join(remaining)
+        return RateLimitFields("session", fields)
+
+
+def _too_many(budgets: Sequence[Budget], refused: Refused) -> ApiError:
+    limits = ", ".join(
+        _OF_WHAT[place]
+        + ("" if budgets[place].window is None else f" in {budgets[place].window:g} s")
+        + f" ({budgets[place].limit})"
+        for place in refused.which
+    )
+    message = f"at the limit: {limits}; all of it fits in {refused.wait} s; nothing was charged"
+    return ApiError(429, "rate_limited", message, fields={"Retry-After": str(refused.wait)})

@@ -1,0 +1,154 @@
+"""Runs a read-only API operation on another gateway, for the parameter `gateway` (17.37)."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from pydantic import Field, ValidationError, create_model
+
+from smartgw.control.api import models
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import About, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.responses import ApiError
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.heartbeat import Presence
+from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
+
+RELAY_SECONDS: Final = 5.0
+"""Timeout for the answer of another gateway."""
+SURVEY_SECONDS: Final = 1.5
+"""How long a query to all gateways waits for the slowest one."""
+MAX_PAGE: Final = 500
+"""Items of a page from another gateway. So many hosts usually fit into one NATS message."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadCall:
+    """The parameters of a read-only operation, which may come from another gateway."""
+
+    path: Mapping[str, str]
+    query: Any
+
+
+Read = Callable[[ReadCall], Awaitable[Reply]]
+
+
+class Relay:
+    """Sends operations to other gateways, and runs the operations that they send."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self._reads: dict[str, tuple[Operation, Read]] = {}
+
+    @property
+    def own_name(self) -> str:
+        """This gateway, as `cluster/gateway`."""
+        own = self._gateway.status()["gateway"]
+        return f"{own['cluster']}/{own['id']}"
+
+    def offer(self, operation: Operation, read: Read) -> None:
+        """Let other gateways run `read` under the name of an operation."""
+        # The caller's token does not travel with a query, so tenants must never get this far.
+        assert operation.method == "GET"
+        assert operation.concerns is About.PLATFORM
+        self._reads[operation.name] = operation, read
+
+    def bind(self, operation: Operation, read: Read) -> Bound:
+        """Return an operation with the additional parameter `gateway`. Its body must be a dict."""
+        self.offer(operation, read)
+        parameter = Field(
+            default="",
+            max_length=200,
+            description="The gateway that should answer, as `cluster/id`. By default this one.",
+            examples=[""],
+        )
+        base = operation.query or Model
+        query = create_model(f"{base.__name__}At", __base__=base, gateway=(str, parameter))
+        errors = (
+            ResponseSpec(404, "Not found, or `gateway` is unknown.", models.Error),
+            ResponseSpec(503, "The `gateway` does not respond.", models.Error),
+        )
+        listed = {outcome.status for outcome in operation.outcomes}
+        outcomes = (*operation.outcomes, *(one for one in errors if one.status not in listed))
+
+        async def run(call: Call) -> Reply:
+            name = call.query.gateway
+            if not name or name == self.own_name:
+                return await read(ReadCall(call.path, call.query))
+            values = call.query.model_dump(exclude={"gateway"})
+            return await self._forward(name, operation, call.path, values)
+
+        return replace(operation, query=query, outcomes=outcomes), run
+
+    async def survey(
+        self, operation: Operation, path: Mapping[str, str]
+    ) -> dict[str, Mapping[str, Any] | None]:
+        """Run an operation on all other running gateways.
+
+        Returns:
+            The body from each gateway that answered in time, or None for an error response.
+        """
+        watch = self._gateway.watch
+        expected = [one.report.name for one in watch.presence() if _can_answer(one)]
+        if not expected:
+            return {}
+        query = GatewayQuery(operation=operation.name, path=path)
+        answers = await watch.queries.send(query, expected, SURVEY_SECONDS)
+        return {name: one.body if one.status == 200 else None for name, one in answers.items()}
+
+    async def answer(self, query: GatewayQuery) -> QueryAnswer:
+        """Run the query of another gateway."""
+        try:
+            reply = await self._run(query)
+        except ApiError as error:
+            body = {"reason": error.reason, "message": error.message}
+            return QueryAnswer(status=error.status, body=body)
+        return QueryAnswer(status=reply.status, body=reply.body)
+
+    async def _run(self, query: GatewayQuery) -> Reply:
+        message = f"gateway {self.own_name} does not understand the query; upgrade it"
+        unsupported = ApiError(503, "gateway_unavailable", message)
+        if query.operation not in self._reads:
+            raise unsupported
+        operation, read = self._reads[query.operation]
+        if set(query.path) != set(operation.parameters):
+            raise unsupported
+        try:
+            values = (operation.query or Model).model_validate(query.query)
+        except ValidationError:
+            raise unsupported from None
+        return await read(ReadCall(query.path, values))
+
+    async def _forward(
+        self, name: str, operation: Operation, path: Mapping[str, str], values: dict[str, Any]
+    ) -> Reply:
+        watch = self._gateway.watch
+        known = next((one for one in watch.presence() if one.report.name == name), None)
+        if known is None:
+            message = f"no gateway {name} is known; smartgw status lists all gateways"
+            raise ApiError(404, "unknown_gateway", message, parameter="gateway")
+        if not known.report.answers_queries:
+            message = f"gateway {name} is remote or of an older version; use its own API"
+            raise ApiError(503, "gateway_unavailable", message)
+        if "limit" in values:
+            values["limit"] = min(values["limit"], MAX_PAGE)
+        while True:
+            query = GatewayQuery(operation=operation.name, path=path, query=values, to=name)
+            expected = [name] if _can_answer(known) else []
+            answer = (await watch.queries.send(query, expected, RELAY_SECONDS)).get(name)
+            if answer is None:
+                message = f"gateway {name} does not respond over NATS; see smartgw status"
+                raise ApiError(503, "gateway_unavailable", message)
+            if answer.status == 200:
+                return Reply(dict(answer.body))
+            if answer.status != TOO_LARGE:
+                reason = str(answer.body.get("reason"))
+                raise ApiError(answer.status, reason, str(answer.body.get("message")))
+            if values.get("limit", 1) == 1:
+                message = f"the answer of gateway {name} is too large for NATS; use its own API"
+                raise ApiError(503, "gateway_unavailable", message)
+            values["limit"] = max(1, values["limit"] // 4)
+
+
+def _can_answer(presence: Presence) -> bool:
+    return presence.report.answers_queries and not presence.silent and not presence.report.leaving

@@ -1,0 +1,483 @@
+"""The steps that all changes of stored records share (contract 10.1, 10.3).
+
+A change checks the request's conditions, writes to the store, and then to the audit log. It is
+applied as a whole, or refused with 409, 412 or 503.
+"""
+
+import asyncio
+import time
+from bisect import insort
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final, Generic, TypeVar
+
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import Call, Reply
+from smartgw.control.api.responses import ApiError, BadBody, Tags, holds, rfc3339, tags, unchanged
+from smartgw.control.api.rights import unknown
+from smartgw.features.tenants.ownership import tenants_of
+from smartgw.state.desired import Desired, Skipped, StateChange, Stored
+from smartgw.state.interface import (
+    ChangePlan,
+    Conflict,
+    DurableState,
+    NameTaken,
+    StateUnavailable,
+    note_standing,
+)
+from smartgw.state.kinds import MAX_BYTES, Record, RecordKind, encode, key_of
+
+_ATTEMPTS: Final = 6
+_CATCH_UP: Final = 0.05
+"""Seconds to wait for a concurrent change before the next attempt."""
+_AT_ONCE: Final = 4
+_SLICE: Final = 0.000_02
+"""Seconds after which traffic has its turn. A request may wait for six of them."""
+T = TypeVar("T")
+_UNKNOWN: Final = "the state is not known yet, for the bus has not been there"
+Shown = Callable[[Desired, Stored], dict[str, Any]]
+Place = Callable[[str], str]
+DurableSource = Callable[[], DurableState | None]
+Make = Callable[[Record | None], Record]
+"""Returns the record to write in place of the present one, None without any. May raise ApiError."""
+
+
+class Records:
+    """Reads and changes records of one kind, as far as the caller may (contract 16.16).
+
+    Args:
+        durable: returns the store, or None without one.
+        kind: the kind of record.
+        name: the noun for errors and the audit log.
+        shown: returns the JSON of a record.
+    """
+
+    def __init__(
+        self,
+        durable: DurableSource,
+        audit: Audit,
+        kind: RecordKind,
+        name: str,
+        shown: Shown,
+    ) -> None:
+        self._durable = durable
+        self._audit = audit
+        self._kind = kind
+        self._name = name
+        self._shown = shown
+
+    def read(self, call: Call, key: str, subject: str) -> Reply:
+        """Return the record under a key, or 304 if the caller has the current version."""
+        durable = self._known()
+        stored = durable.desired.records.get(key)
+        self._allow(call, stored, subject)
+        if not isinstance(stored, Stored):
+            raise self._unknown(subject, stored)
+        etag = etag_of(stored)
+        fields = self._age(durable)
+        if unchanged(tags_of(call, "If-None-Match"), etag):
+            return Reply(None, 304, etag, fields)
+        return Reply(self._shown(durable.desired, stored), 200, etag, fields)
+
+    async def page(
+        self, call: Call, members: str, wanted: Callable[[Record], bool] = lambda _: True
+    ) -> Reply:
+        """Return a page of records that `wanted` accepts, sorted by key.
+
+        `members` is the list's name. The query of the call is a `Page`.
+        """
+        call.need()
+        cursor, limit, durable = call.query.cursor, call.query.limit, self._known()
+        desired = durable.desired
+        prefix = f"{self._kind}."
+        after = f"{prefix}{cursor}"
+
+        def follows(pair: tuple[str, Stored | Skipped]) -> bool:
+            key, stored = pair
+            listed = key.startswith(prefix) and key > after
+            return (
+                listed
+                and isinstance(stored, Stored)
+                and wanted(stored.record)
+                and sees(call, desired, stored.record)
+            )
+
+        found, _, _ = await first_rows(desired.records.items(), itemgetter(0), limit + 1, follows)
+        more = len(found) > limit
+        found = found[:limit]
+        body = {
+            members: [
+                self._shown(desired, stored) for _, stored in found if isinstance(stored, Stored)
+            ],
+            "next_cursor": found[-1][0].partition(".")[2] if more else None,
+            "age_seconds": round(durable.age or 0.0, 3),
+        }
+        return Reply(body, 200, None, self._age(durable))
+
+    async def put(
+        self, call: Call, record: Record, subject: dict[str, str], place: Place = str
+    ) -> Reply:
+        """Create or replace a record. An identical record changes nothing.
+
+        An unreadable record is replaced, unless a newer version of the gateway wrote it. `place` is
+        the JSON pointer of a name in the body.
+        """
+        return await self.change(call, key_of(record), lambda _: record, subject, place=place)
+
+    async def change(
+        self,
+        call: Call,
+        key: str,
+        make: Make,
+        subject: dict[str, str],
+        action: str = "",
+        place: Place = str,
+    ) -> Reply:
+        """Write what `make` returns for the present record.
+
+        If others change it at the same time, `make` is called again. `action` is for the audit log.
+        """
+        match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
+        fresh = False
+        for attempt in range(_ATTEMPTS):
+            durable = self._writable()
+            found = durable.desired.records.get(key)
+            try:
+                record = self._made(call, make, found, subject)
+                same = isinstance(found, Stored) and found.record == record
+                doubtful = same or not self._holds(match, none_match, _readable(found))
+            except ApiError:
+                doubtful = True
+            if doubtful and not fresh:
+                # Not by what another gateway may have changed a moment ago.
+                fresh = await self._look(durable)
+                found = durable.desired.records.get(key)
+            record = self._made(call, make, found, subject)
+            before = _readable(found)
+            self._check(match, none_match, before)
+            if before is not None and before.record == record:
+                note_standing(durable.desired, (key,))
+                return self._written(durable, before, 200)
+            try:
+                after = await durable.write(record, 0 if found is None else found.revision)
+            except Conflict as conflict:
+                await self._again(match or none_match, durable, key, conflict, attempt)
+                continue
+            except NameTaken as error:
+                raise name_taken(call, durable.desired, error, place(error.name)) from None
+            except StateUnavailable as error:
+                raise not_stored(error) from None
+            done = action or ("create" if before is None else "replace")
+            await self._note(call, f"{self._name}.{done}", subject, durable.desired, found, after)
+            return self._written(durable, after, 201 if before is None else 200)
+        raise clash()
+
+    async def delete(
+        self,
+        call: Call,
+        key: str,
+        subject: dict[str, str],
+        before_it: Callable[[], Awaitable[None]] | None = None,
+        along: ChangePlan = lambda _: {},
+    ) -> Reply:
+        """Delete a record, even an unreadable one, unless a newer version of the gateway
+        wrote it.
+
+        `before_it` ends what belongs to the record, once nothing speaks against all of that.
+        `along` returns the records that go with it in one change.
+        """
+        match = tags_of(call, "If-Match")
+        fresh = False
+        for attempt in range(_ATTEMPTS):
+            durable = self._writable()
+            found = durable.desired.records.get(key)
+            before = _readable(found)
+            if not fresh and (before is None or not self._holds(match, None, before)):
+                fresh = await self._look(durable)
+                found = durable.desired.records.get(key)
+            self._allow(call, found, next(iter(subject.values())))
+            if is_newer(found):
+                raise newer_version(f"the {self._name}")
+            self._check(match, None, _readable(found))
+            if found is None:
+                raise self._unknown(next(iter(subject.values())))
+            if before_it is not None:
+                await before_it()
+            try:
+                gone = await _delete(durable, key, found.revision, along)
+            except Conflict as conflict:
+                await self._again(match, durable, key, conflict, attempt)
+                continue
+            except StateUnavailable as error:
+                raise not_stored(error) from None
+            action = f"{self._name}.delete"
+            await self._note(call, action, subject, durable.desired, gone or found, None)
+            return Reply(None, 204)
+        raise clash()
+
+    # ---- steps ----
+
+    def _allow(self, call: Call, found: Stored | Skipped | None, name: str) -> None:
+        """Refuse a tenant's service what is missing and what is another's, with the same error."""
+        if not call.sees(None):
+            if not isinstance(found, Stored) or not sees(call, self._known().desired, found.record):
+                raise unknown(self._name, name)
+            call.need()
+
+    def _made(
+        self, call: Call, make: Make, found: Stored | Skipped | None, subject: dict[str, str]
+    ) -> Record:
+        name = next(iter(subject.values()))
+        if found is not None:
+            self._allow(call, found, name)
+        if is_newer(found):
+            raise newer_version(f"the {self._name}")
+        before = _readable(found)
+        record = make(None if before is None else before.record)
+        if not sees(call, self._known().desired, record):
+            raise unknown(self._name, name)
+        call.need()
+        if len(encode(record)) > MAX_BYTES:
+            text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
+            raise BadBody(("", text))
+        return record
+
+    def _known(self) -> DurableState:
+        durable = self._durable()
+        if durable is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable(f"{_UNKNOWN}; ask again")
+        return durable
+
+    def _writable(self) -> DurableState:
+        durable = self._durable()
+        if durable is not None and durable.age is None:
+            raise not_stored(StateUnavailable(_UNKNOWN))
+        return self._known()
+
+    async def _look(self, durable: DurableState) -> bool:
+        """Wait until all earlier writes of other gateways are known. Return True."""
+        try:
+            await durable.look()
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        return True
+
+    def _holds(self, match: Tags | None, none_match: Tags | None, now: Stored | None) -> bool:
+        return holds(match, none_match, None if now is None else etag_of(now))
+
+    def _check(self, match: Tags | None, none_match: Tags | None, now: Stored | None) -> None:
+        if not self._holds(match, none_match, now):
+            there = "does not exist" if now is None else f"is at {etag_of(now)}"
+            message = f"the {self._name} {there}; read it again"
+            raise ApiError(412, "precondition_failed", message)
+
+    async def _again(
+        self, condition: Tags | None, durable: DurableState, key: str, conflict: Conflict, done: int
+    ) -> None:
+        """Wait until a conflicting change is in force here.
+
+        Raise an error if the request has a condition.
+        """
+        if condition is not None:
+            message = f"somebody else changed the {self._name} at this moment; read it again"
+            raise ApiError(412, "precondition_failed", message)
+        deadline = time.monotonic() + _CATCH_UP * (done + 1)
+        while time.monotonic() < deadline:
+            now = durable.desired.records.get(key)
+            if (0 if now is None else now.revision) == conflict.revision:
+                return
+            await asyncio.sleep(_CATCH_UP / 5)
+
+    def _written(self, durable: DurableState, stored: Stored, status: int) -> Reply:
+        return Reply(self._shown(durable.desired, stored), status, etag_of(stored))
+
+    async def _note(
+        self,
+        call: Call,
+        action: str,
+        subject: dict[str, str],
+        desired: Desired,
+        before: Stored | Skipped | None,
+        after: Stored | None,
+    ) -> None:
+        new = None if after is None else self._shown(desired, after)
+        old: dict[str, Any] | None = None
+        if isinstance(before, Stored):
+            old = self._shown(desired, before)
+        elif before is not None:
+            old = {"unreadable": before.reason}
+        await self._audit.note(call.service, call.request_id, action, subject, old, new)
+
+    def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:
+        message = f"no {self._name} {subject} is there"
+        if found is not None:
+            remedy = "upgrade this gateway" if found.newer else "write it anew, or delete it"
+            message += f" that can be read ({found.reason}): {remedy}"
+        return ApiError(404, f"unknown_{self._name}", message)
+
+    def _age(self, durable: DurableState) -> dict[str, str]:
+        return {"Age": str(int(durable.age or 0))}
+
+
+async def _delete(durable: DurableState, key: str, expect: int, along: ChangePlan) -> Stored | None:
+    """As `DurableState.delete`. Only with records `along` does it need a bucket with batches."""
+
+    def plan(desired: Desired) -> StateChange:
+        found = desired.records.get(key)
+        if found is None or found.revision != expect:
+            raise Conflict(0 if found is None else found.revision)
+        return {**along(desired), key: None}
+
+    await durable.look()
+    if along(durable.desired):
+        return (await durable.commit(plan)).before.stored(key)
+    return await durable.delete(key, expect)
+
+
+def sees(call: Call, desired: Desired, record: Record) -> bool:
+    """Return whether a record belongs to the tenants of a caller."""
+    return call.sees(None) or all(map(call.sees, tenants_of(desired, record) or (None,)))
+
+
+def etag_of(stored: Stored) -> str:
+    """Return the entity tag of a write. It stays unique if the bucket is created again."""
+    return f"{stored.revision}-{int(stored.time * 1000):x}"
+
+
+def is_newer(found: Stored | Skipped | None) -> bool:
+    """Return whether a newer version of the gateway wrote a record, so that this one must not
+    change it.
+    """
+    return isinstance(found, Skipped) and found.newer
+
+
+def _readable(found: Stored | Skipped | None) -> Stored | None:
+    return found if isinstance(found, Stored) else None
+
+
+def updated_at(stored: Stored) -> str:
+    """Return the time of the last write."""
+    return rfc3339(stored.time)
+
+
+async def first_rows(
+    rows: Iterable[T],
+    column: Callable[[T], Any],
+    most: int,
+    wanted: Callable[[T], bool],
+    *,
+    largest: bool = False,
+    name: Callable[[T], str] = lambda _: "",
+) -> tuple[list[T], int, int]:
+    """Return the first rows by a column, the number of those wanted, and of all.
+
+    Traffic has its turn between slices. `largest`: the largest first. None is last. Ties are in the
+    order of `name`.
+    """
+    first, seen, left = _FirstRows(column, name, most, largest=largest), 0, iter(rows)
+    until = time.perf_counter() + _SLICE
+    while some := [*islice(left, _AT_ONCE)]:
+        seen += len(some)
+        first.add(filter(wanted, some))
+        if time.perf_counter() >= until:
+            await asyncio.sleep(0)
+            until = time.perf_counter() + _SLICE
+    return first.rows(), first.seen, seen
+
+
+class _Backwards(str):
+    """A text that sorts in the opposite order."""
+
+    __slots__ = ()
+    __lt__, __gt__ = str.__gt__, str.__lt__
+
+
+class _FirstRows(Generic[T]):
+    """Keeps the first `most` rows by the value of a column, None last.
+
+    `largest`: the largest first. `seen` counts all rows. They are kept in order, because traffic
+    would wait for a sort.
+    """
+
+    def __init__(
+        self, column: Callable[[T], Any], name: Callable[[T], str], most: int, *, largest: bool
+    ) -> None:
+        self.seen = 0
+        self._column = column
+        self._name = name
+        self._most = most
+        self._largest = largest
+        self._kept: list[tuple[tuple[bool, Any, str], int, T]] = []
+
+    def add(self, rows: Iterable[T]) -> None:
+        """Look at more rows."""
+        kept, largest = self._kept, self._largest
+        last = 0 if largest else -1
+        for row in rows:
+            self.seen += 1
+            value, name = self._column(row), self._name(row)
+            tie = _Backwards(name) if largest else name
+            key = (value is None) != largest, 0 if value is None else value, tie
+            entry = key, -self.seen if largest else self.seen, row
+            if len(kept) < self._most:
+                insort(kept, entry)
+            elif (entry > kept[last]) == largest:
+                del kept[last]
+                insort(kept, entry)
+
+    def rows(self) -> list[T]:
+        """Return the first rows."""
+        return [row for _, _, row in (reversed(self._kept) if self._largest else self._kept)]
+
+
+def tags_of(call: Call, name: str) -> Tags | None:
+    """Parse a conditional field of the request. Return None without it. Raises ApiError."""
+    try:
+        return tags(call.request.headers.getall(name, ()))
+    except ValueError as error:
+        raise ApiError(400, "bad_parameter", f"{name}: {error}", parameter=name) from None
+
+
+def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
+    """Return the error for a name that is not free. `place` is its JSON pointer."""
+    seen = error.holder is not None and call.sees(desired.tenant_of(error.holder))
+    holder = {"holder": error.holder} if seen else {}
+    more = {"name": error.name, **holder}
+    return ApiError(409, "name_taken", f"{place}: {error}", pointer=place, more=more)
+
+
+def not_stored(error: StateUnavailable) -> ApiError:
+    """Return the error for a change that was not stored, or may not have been.
+
+    The message says which.
+    """
+    if error.sent:
+        become = "it may be stored all the same: read it, or send it again"
+    else:
+        become = "nothing of it is stored: try again"
+    return unavailable(f"{error.reason}; {become}")
+
+
+def no_state() -> ApiError:
+    """Return the error of a gateway without a store."""
+    return unavailable("this gateway keeps no state: its settings have no state.bucket")
+
+
+def unavailable(message: str) -> ApiError:
+    """Return the error for an operation that needs the store. `message` ends with the remedy."""
+    return ApiError(503, "state_unavailable", message, fields={"Retry-After": "1"})
+
+
+def newer_version(subject: str) -> ApiError:
+    """Return the error for a record that a newer version of the gateway wrote."""
+    message = f"{subject} was written by a later version of the gateway: upgrade this one"
+    return ApiError(409, "newer_version", message)
+
+
+def clash() -> ApiError:
+    """Return the error for a change that conflicted with others repeatedly."""
+    message = "others changed it at the same time, again and again; nothing of yours is stored"
+    return ApiError(409, "conflict", message)

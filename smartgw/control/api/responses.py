@@ -1,0 +1,282 @@
+"""The JSON responses and errors of the API (contract 10.3).
+
+All refusals of credentials are identical, so they do not tell what was wrong (10.1).
+"""
+
+import json
+import logging
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from aiohttp import web
+
+from smartgw.control.api.models import MAX_FAULTS
+from smartgw.proxy.auth.jwt import Caller
+from smartgw.state.interface import ChangeRefused
+from smartgw.transport.headers import is_request_id
+
+_log = logging.getLogger(__name__)
+
+
+T = TypeVar("T")
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+REQUEST_ID = web.RequestKey("request_id", str)
+"""The request id, for logs."""
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimitFields:
+    """The rate limit fields of a response, for windows that the API itself charges (contract 6.2,
+    8.5).
+
+    `caller` is the kind of caller: the data path refunds the unit that it charged to a `service`.
+    """
+
+    caller: str
+    fields: Mapping[str, str]
+
+
+CALLER = web.RequestKey("caller", Caller)
+"""The authenticated caller."""
+LEFT = web.RequestKey("left", RateLimitFields)
+"""The rate limit fields, if the API has charged the request itself."""
+
+
+class ApiError(Exception):
+    """An error response: status, reason and message.
+
+    Attributes:
+        pointer: JSON pointer (RFC 6901) to the invalid member of the body.
+        parameter: the invalid path or query parameter, or header field.
+        more: further members of the error.
+        fields: header fields of the response.
+    """
+
+    def __init__(
+        self,
+        status: int,
+        reason: str,
+        message: str,
+        *,
+        pointer: str | None = None,
+        parameter: str | None = None,
+        more: Mapping[str, object] | None = None,
+        fields: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.status = status
+        self.reason = reason
+        self.message = message
+        self.fields = dict(fields or {})
+        self.members: dict[str, object] = {"status": status, "reason": reason, "message": message}
+        if pointer is not None:
+            self.members["pointer"] = pointer
+        if parameter is not None:
+            self.members["parameter"] = parameter
+        self.members.update(more or {})
+
+    def saying(self, message: str) -> "ApiError":
+        """Return the same error with another message."""
+        self.message = self.members["message"] = message
+        return self
+
+    def response(self, request_id: str) -> web.Response:
+        """Return the response.
+
+        Its body has the request id, except for a 401, which is always identical.
+        """
+        named = {} if self.status == 401 else {"request_id": request_id}
+        answer = json_response({"error": {**self.members, **named}}, status=self.status)
+        answer.headers.update(self.fields)
+        return answer
+
+
+def parameter(read: Callable[[str], T], text: str, name: str) -> T:
+    """Return `read(text)` for a parameter.
+
+    Its ValueError becomes an ApiError that names the parameter.
+    """
+    try:
+        return read(text)
+    except ValueError as error:
+        raise ApiError(400, "bad_parameter", str(error), parameter=name) from None
+
+
+Fault = tuple[str, str]
+"""A fault of a body: JSON pointer (RFC 6901) of the member, or "" for the whole body, and the
+reason."""
+
+
+class BadBody(ApiError):
+    """The refusal of a body with one or more faults. It reports the first `most`."""
+
+    def __init__(self, *faults: Fault, most: int = MAX_FAULTS) -> None:
+        pointer, sentence = faults[0]
+        told = [{"pointer": where, "message": why} for where, why in faults[:most]]
+        super().__init__(
+            *(400, "bad_body", f"{pointer or 'the body'}: {sentence}"),
+            pointer=pointer,
+            more={"faults": told} if len(told) > 1 else None,
+        )
+        self.faults = faults
+
+
+class Faults:
+    """Collects the faults of a body, so that the client gets all of them at once.
+
+    Parse each part inside `with faults:`, then call `tell`.
+    """
+
+    def __init__(self) -> None:
+        self._found: list[Fault] = []
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: object, trace: object) -> bool:
+        if isinstance(error, BadBody):
+            self._found += error.faults
+        return isinstance(error, BadBody)
+
+    def tell(self) -> None:
+        """Raise BadBody if there are any faults."""
+        if self._found:
+            raise BadBody(*self._found)
+
+
+def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
+    """Return the 401 response for missing, invalid or insufficient credentials (RFC 6750 3).
+
+    `sessions`: the operation also accepts the sessions of users.
+    """
+    message = f"this needs the credential of a {'session or a ' if sessions else ''}service"
+    return ApiError(401, "unauthorized", message, fields={"WWW-Authenticate": challenge})
+
+
+@web.middleware
+async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    given = request.headers.get("X-Request-Id", "")
+    request_id = (
+        given if is_request_id(given.encode(errors="surrogateescape")) else secrets.token_hex(16)
+    )
+    request[REQUEST_ID] = request_id
+    response = await or_error(handler(request), request, request.path)
+    add_fields(response, request)
+    return response
+
+
+async def or_error(
+    answering: Awaitable[web.StreamResponse], request: web.Request, path: str
+) -> web.StreamResponse:
+    """Return a response, or the one of the error that is raised instead. `path` is for its text."""
+    request_id = request[REQUEST_ID]
+    try:
+        return await answering
+    except ApiError as error:
+        return error.response(request_id)
+    except ChangeRefused as refused:
+        refusal = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+        return refusal.response(request_id)
+    except web.HTTPMethodNotAllowed as error:
+        allowed = error.headers["Allow"]
+        message = f"{path} is for {allowed}"
+        refusal = ApiError(405, "method_not_allowed", message, fields={"Allow": allowed})
+        return refusal.response(request_id)
+    except web.HTTPException as error:
+        reason = "not_found" if error.status == 404 else "bad_request"
+        return ApiError(error.status, reason, f"nothing at {path}").response(request_id)
+    except Exception:
+        _log.exception("API: %s %s failed", request.method, path)
+        message = "the gateway failed to answer; its log says why"
+        return ApiError(500, "internal_error", message).response(request_id)
+
+
+def add_fields(response: web.StreamResponse, request: web.Request) -> None:
+    """Add the header fields of all responses. A stream needs them before it begins."""
+    response.headers["X-Request-Id"] = request[REQUEST_ID]
+    if LEFT in request:
+        left = request[LEFT]
+        # For the data path, which charges callers of our hostnames, and drops the field.
+        response.headers["X-Smartgw-Caller"] = left.caller
+        response.headers.update(left.fields)
+    response.headers.setdefault("Cache-Control", "no-store")
+    response.headers["X-Content-Type-Options"] = "nosniff"
+    response.headers["Server"] = "smartgw"
+
+
+def json_response(value: Any, *, status: int = 200) -> web.Response:
+    return json_body(json.dumps(value, separators=(",", ":")) + "\n", status=status)
+
+
+def json_body(text: str, *, status: int = 200) -> web.Response:
+    """Return a response with this JSON text, which is ASCII."""
+    return web.Response(status=status, body=text.encode("ascii"), content_type="application/json")
+
+
+def rfc3339(unix: float) -> str:
+    """Return Unix seconds in the API's format: UTC with milliseconds."""
+    text = datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds")
+    return text.removesuffix("+00:00") + "Z"
+
+
+_TAG = re.compile(r'[ \t]*(?:(W/)?("[!\x23-\x7e]*"))[ \t]*(?:,|\Z)')
+
+
+@dataclass(frozen=True, slots=True)
+class Tags:
+    """The entity tags of a conditional field.
+
+    `every` is true for `*`. The tags keep their quotes.
+    """
+
+    every: bool
+    strong: frozenset[str]
+    weak: frozenset[str]
+
+
+def tags(fields: Sequence[str]) -> Tags | None:
+    """Parse If-Match or If-None-Match. Return None if it is missing. Raises ValueError."""
+    if not fields:
+        return None
+    text = ", ".join(fields).strip(" \t")
+    if text == "*":
+        return Tags(True, frozenset(), frozenset())
+    strong: set[str] = set()
+    weak: set[str] = set()
+    place = 0
+    while place < len(text):
+        found = _TAG.match(text, place)
+        if found is None:
+            raise ValueError('must be * or entity tags in quotes: "5-18f"')
+        (weak if found[1] else strong).add(found[2])
+        place = found.end()
+    return Tags(False, frozenset(strong), frozenset(weak))
+
+
+def holds(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:
+    """Return whether the conditions allow a change.
+
+    `current` is the present entity tag without quotes.
+
+    If-Match uses the strong comparison (RFC 9110 8.8.3.2), so a weak tag never matches.
+    """
+    tag = None if current is None else f'"{current}"'
+    if if_match is not None and (tag is None or not (if_match.every or tag in if_match.strong)):
+        return False
+    return if_none_match is None or not _named(if_none_match, tag)
+
+
+def unchanged(if_none_match: Tags | None, current: str) -> bool:
+    """Return whether the response is 304, because the client has the current version.
+
+    This uses the weak comparison.
+    """
+    return if_none_match is not None and _named(if_none_match, f'"{current}"')
+
+
+def _named(some: Tags, tag: str | None) -> bool:
+    return tag is not None and (some.every or tag in some.strong or tag in some.weak)

@@ -1,0 +1,460 @@
+"""Serves the API with aiohttp, at the internal listener and at a Unix socket for the data path.
+
+Malformed requests get the same JSON error form as all others (contract 10.3). They are not logged
+or quoted, because anyone who reaches the listener could fill the disk.
+"""
+
+import asyncio
+import contextlib
+import re
+import secrets
+import socket
+from asyncio import BaseTransport, Transport
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from itertools import count
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar, cast
+
+from aiohttp import web
+from aiohttp.base_protocol import BaseProtocol
+from aiohttp.http_exceptions import BadHttpMethod, HttpProcessingError
+from aiohttp.http_parser import HttpRequestParser, RawRequestMessage
+from aiohttp.streams import EMPTY_PAYLOAD
+from aiohttp.web_protocol import RequestHandler
+from aiohttp.web_urldispatcher import MatchInfoError, UrlMappingMatchInfo
+
+from smartgw.base.fair_share import holder_of
+from smartgw.base.os import descriptors
+from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, write_private
+from smartgw.base.settings.core import DeadlinesConfig
+from smartgw.control.api.application import Api
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.responses import ApiError
+from smartgw.transport.timeouts import Deadlines
+from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.tasks import end
+
+T = TypeVar("T")
+
+
+class ConnectionTable(Generic[T]):
+    """Limits connections to `most`. A new connection may replace an idle one."""
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._most_of_one = max(1, most - max(1, most // 4))
+        self._held: Counter[str] = Counter()
+        self._answering: dict[T, str] = {}
+        self._idle: dict[T, str] = {}
+        """With whom they are counted for, in the order in which they became idle."""
+
+    def __len__(self) -> int:
+        return len(self._idle) + len(self._answering)
+
+    def enter(self, one: T, address: str) -> tuple[bool, T | None]:
+        """Add a connection. Return whether it may stay, and which connection to close for it."""
+        holder, gone = holder_of(address), None
+        if self._held[holder] >= self._most_of_one:
+            gone = next((other for other, its in self._idle.items() if its == holder), None)
+        elif len(self) >= self._most:
+            gone = next(iter(self._idle), None)
+        else:
+            self._add(one, holder)
+            return True, None
+        if gone is None:
+            return False, None
+        self.leave(gone)
+        self._add(one, holder)
+        return True, gone
+
+    def answer(self, one: T) -> None:
+        """Mark a connection as busy with a request."""
+        if one in self._idle:
+            self._answering[one] = self._idle.pop(one)
+
+    def rest(self, one: T) -> None:
+        """Mark a connection as idle."""
+        if one in self._answering:
+            self._idle[one] = self._answering.pop(one)
+
+    def leave(self, one: T) -> None:
+        """Remove a closed connection. Unknown connections are ignored."""
+        holder = self._idle.pop(one, self._answering.pop(one, None))
+        if holder is not None:
+            self._held[holder] -= 1
+            if not self._held[holder]:
+                del self._held[holder]
+
+    def _add(self, one: T, holder: str) -> None:
+        self._idle[one] = holder
+        self._held[holder] += 1
+
+
+# No operation's path has as many parts, and aiohttp would look for each of thousands.
+_MOST_PARTS = 32
+# Above what the data path lets through, so that its bounds are the ones that hold.
+_MOST_LINE = 65_536
+# RFC 9110 5.6.2, 9.1; longer ones are no method but an attempt.
+_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
+_OF_OPERATIONS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
+_STAND_IN: Final = b"SEARCH"
+"""A method that the parser knows and no operation has."""
+
+
+_LOOK_SECONDS: Final = 1.0
+"""Time between two checks for progress."""
+_DRAIN_SECONDS: Final = 2.0
+"""How long kept connections may still bring a request after a handover."""
+
+
+class Runner(web.AppRunner):
+    """Serves an application on sockets. `cleanup()` stops it.
+
+    `most` limits connections. None: the caller limits them.
+    """
+
+    def __init__(
+        self, application: web.Application, waits: DeadlinesConfig, most: int | None = None
+    ) -> None:
+        self._waits = waits
+        self._most = most
+        super().__init__(
+            application,
+            access_log=None,
+            shutdown_timeout=1.0,
+            max_line_size=_MOST_LINE,
+            max_field_size=_MOST_LINE,
+            # No operation takes a body with an encoding, and what is no such body is no fault.
+            auto_decompress=False,
+        )
+
+        application.router.__class__ = _Router
+
+    async def _make_server(self) -> web.Server:
+        server = await super()._make_server()
+        server.__class__ = _Server
+        cast(_Server, server).attend(self._waits, self._most)
+        return server
+
+    def configure(self, waits: DeadlinesConfig) -> None:
+        """Change the timeouts."""
+        self._waits = waits
+        if self.server is not None:
+            cast(_Server, self.server).configure(waits)
+
+    async def drain(self) -> None:
+        """Send the clients of open connections elsewhere, without losing a request."""
+        # This ends the streams of the operators' page: first the open ones, then latecomers.
+        await self.shutdown()
+        await cast(_Server, self.server).drain()
+        await self.shutdown()
+
+    async def cleanup(self) -> None:
+        if self.server is not None:
+            cast(_Server, self.server).watch.stop()
+        await super().cleanup()
+
+
+async def serve_on(
+    application: web.Application, sock: socket.socket, waits: DeadlinesConfig, most: int
+) -> Runner:
+    """Serve an application on a bound socket. `cleanup()` stops it and leaves the socket open."""
+    runner = Runner(application, waits, most)
+    await runner.setup()
+    await web.SockSite(runner, sock.dup()).start()
+    return runner
+
+
+class _Router(web.UrlDispatcher):
+    async def resolve(self, request: web.Request) -> UrlMappingMatchInfo:
+        if request.rel_url.raw_path.count("/") > _MOST_PARTS:
+            return MatchInfoError(web.HTTPNotFound())
+        return await super().resolve(request)
+
+
+class _Server(web.Server):
+    """The aiohttp server. `watch` has its deadlines, `table` its connections."""
+
+    waits: DeadlinesConfig
+    watch: Deadlines
+    table: "ConnectionTable[_Connection] | None"
+    draining = False
+
+    def attend(self, waits: DeadlinesConfig, most: int | None) -> None:
+        """Start to watch and limit connections."""
+        self.watch = Deadlines(self._loop, _LOOK_SECONDS)
+        self.table = None if most is None else ConnectionTable(most)
+        self.configure(waits)
+        self.watch.start()
+
+    def configure(self, waits: DeadlinesConfig) -> None:
+        """Change the timeouts."""
+        self.waits = waits
+        shortest = min(waits.head, waits.request_body, waits.keepalive, waits.response_body)
+        self.watch.configure(min(_LOOK_SECONDS, shortest))
+
+    def __call__(self) -> RequestHandler:
+        return _Connection(self, loop=self._loop, **self._kwargs)
+
+    async def drain(self) -> None:
+        """Make each response the last of its connection, then close those that stay idle.
+
+        Closing them at once would lose the requests that are on their way.
+        """
+        self.draining = True
+        until = self._loop.time() + _DRAIN_SECONDS
+        while self.connections and self._loop.time() < until:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.05)
+        for connection in self.connections:
+            cast(_Connection, connection).close_if_idle()
+
+
+class _Connection(RequestHandler):
+    """One connection. `deadline` is the time of the next check of its progress."""
+
+    __slots__ = ("_begun", "_heard", "_moved", "_served", "_server", "_unsent", "_wire", "deadline")
+
+    _wire: Transport
+
+    def __init__(self, server: _Server, **options: Any) -> None:
+        super().__init__(server, **options)
+        self._server = server
+        self._served: web.BaseRequest | None = None
+        self._begun = False  # a part of a head has come
+        self._heard = self._moved = self.deadline = 0.0
+        self._unsent = 0
+
+    def connection_made(self, transport: BaseTransport) -> None:
+        super().connection_made(transport)
+        server, self._wire = self._server, cast(Transport, transport)
+        self._heard = self._loop.time()
+        self.deadline = self._heard + server.waits.head
+        server.watch.add(self)
+        if server.table is not None:
+            may_stay, gone = server.table.enter(self, str((self.peername or "-")[0]))
+            if gone is not None:
+                gone.end()
+            if not may_stay:
+                self.end()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._server.watch.discard(self)
+        if self._server.table is not None:
+            self._server.table.leave(self)
+        super().connection_lost(exc)
+
+    def end(self) -> None:
+        """Abort the connection. Unsent data is lost."""
+        self._server.watch.discard(self)
+        self.force_close()
+        self._wire.abort()
+
+    def close_if_idle(self) -> None:
+        if self._served is None and not self._begun:
+            self.force_close()
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        if self._server.draining:
+            resp.force_close()
+        return await super().finish_response(request, resp, start_time)
+
+    def expire(self, now: float) -> None:
+        """Abort the connection if its request or its response makes no progress."""
+        request, waits = self._served, self._server.waits
+        unsent = self._wire.get_write_buffer_size()
+        if unsent != self._unsent:
+            self._unsent, self._moved = unsent, now
+        taking = unsent > 0 and now < self._moved + waits.response_body
+        if request is None:
+            over, whole = not taking, False
+        else:
+            whole = request.content.is_eof()
+            silent = not whole and now >= self._heard + waits.request_body
+            over = silent or (unsent > 0 and not taking)
+        if over:
+            self.end()
+        else:
+            self._look_again(whole=whole)
+
+    def _look_again(self, *, whole: bool) -> None:
+        self.deadline = self._loop.time() + _LOOK_SECONDS
+        if whole and self._server.table is not None:
+            # Until its request is there as a whole it gives way like an idle one.
+            self._server.table.answer(self)
+
+    async def _handle_request(
+        self,
+        request: web.BaseRequest,
+        start_time: float | None,
+        request_handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+    ) -> tuple[web.StreamResponse, bool]:
+        self._served, self._moved = request, self._loop.time()
+        self._look_again(whole=request.content.is_eof())
+        try:
+            return await super()._handle_request(request, start_time, request_handler)
+        finally:
+            self._served, self._begun = None, False
+            self.deadline = self._loop.time() + self._server.waits.keepalive
+            if self._server.table is not None:
+                self._server.table.rest(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._heard = self._loop.time()
+        if self._served is None and not self._begun:
+            self._begun = True
+            self.deadline = self._heard + self._server.waits.head
+        super().data_received(data)
+        if self._messages and isinstance(
+            getattr(self._messages[-1][0], "exc", None), BadHttpMethod
+        ):
+            found = self._of_another_method(data)
+            if found is not None:
+                self._messages[-1] = (found, EMPTY_PAYLOAD)
+
+    def _of_another_method(self, data: bytes) -> RawRequestMessage | None:
+        """Return the request, if it is one but for its method. It is the connection's last, and
+        there is nothing that it can do: no operation has that method.
+        """
+        method, end = _METHOD.match(data), data.find(b"\r\n\r\n")
+        if method is None or end < 0 or method[1].decode() in _OF_OPERATIONS:
+            return None
+        parser = HttpRequestParser(
+            BaseProtocol(self._loop),
+            self._loop,
+            _MOST_LINE,
+            max_line_size=_MOST_LINE,
+            max_field_size=_MOST_LINE,
+            max_headers=self.max_headers,
+        )
+        try:
+            messages, _, _ = parser.feed_data(_STAND_IN + data[method.end(1) : end + 4])
+        except HttpProcessingError:
+            return None
+        if not messages:
+            return None
+        message: RawRequestMessage = messages[0][0]
+        return message._replace(method=method[1].decode(), should_close=True)
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        if status >= 500:
+            # A fault of ours: told in the log, as middlewares tell theirs.
+            return super().handle_error(request, status, exc, message)
+        error = ApiError(status, "bad_request", "what was sent is no HTTP request that is taken")
+        request_id = secrets.token_hex(16)
+        response = error.response(request_id)
+        response.headers.update(
+            {"X-Request-Id": request_id, "Cache-Control": "no-store", "Server": "smartgw"}
+        )
+        response.force_close()
+        return response
+
+
+_OLD_SECONDS = 5.0
+
+
+class ApiListeners:
+    """The listeners of the API.
+
+    Args:
+        host: address of the internal listener.
+        state: folder for the operator's token, None for a temporary one.
+        waits: timeouts of connections without progress.
+    """
+
+    def __init__(
+        self, api: Api, operator: Operator, host: str, state: Path | None, waits: DeadlinesConfig
+    ) -> None:
+        self._waits = waits
+        self._api = api
+        self._operator = operator
+        self._host = host
+        self._state = state
+        self._internal: Runner | None = None
+        self._public: Runner | None = None
+        self._control: bool | None = None
+        self._path = ""
+        self._numbers = count()
+        self._ending: set[asyncio.Task[None]] = set()
+        self._draining: asyncio.Task[None] | None = None
+        self._folder: ScratchFolder | None = None
+
+    async def open_internal(self, sock: socket.socket) -> None:
+        """Start the internal listener on a bound socket, which stays open at the end."""
+        self.write_token(sock)
+        api, most = self._api.internal(self._host), descriptors.auxiliary()
+        self._internal = await serve_on(api, sock, self._waits, most)
+
+    def write_token(self, sock: socket.socket) -> None:
+        """Write the operator's token file for the internal listener on this socket."""
+        own = self._own_folder()
+        folders = [own] if self._state is None else [self._state, own]
+        address = authority_of(*sock.getsockname()[:2])
+        self._operator.write(folders, address)
+        with contextlib.suppress(OSError):  # commands then need --endpoint
+            write_private(own / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
+
+    def configure(self, waits: DeadlinesConfig) -> None:
+        """Change the timeouts."""
+        self._waits = waits
+        for runner in (self._internal, self._public):
+            if runner is not None:
+                runner.configure(waits)
+
+    async def close_internal(self) -> None:
+        """Stop accepting at the internal listener. Requests in progress are still answered."""
+        self._operator.remove()
+        if self._internal is not None:
+            for site in list(self._internal.sites):
+                await site.stop()
+            self._draining = asyncio.create_task(self._internal.drain())
+
+    async def drained(self) -> None:
+        """Wait for the last requests after `close_internal`, two seconds at most."""
+        if self._draining is not None:
+            await self._draining
+
+    async def open_public(self, *, control: bool) -> str:
+        """Start the Unix socket for the data path, if that has not happened. Return its path."""
+        if self._control != control:
+            if self._public is not None:
+                self._ending.add(asyncio.create_task(self._end_later(self._public)))
+            self._public = Runner(self._api.public(control=control), self._waits)
+            await self._public.setup()
+            # Another path each time: the one before serves until the data path knows of this.
+            self._path = str(self._own_folder() / f"api-{next(self._numbers)}.sock")
+            await web.UnixSite(self._public, self._path).start()
+            self._control = control
+        return self._path
+
+    async def close(self) -> None:
+        """Stop both listeners."""
+        self._operator.remove()
+        await end(*self._ending)
+        for runner in (self._internal, self._public):
+            if runner is not None:
+                await runner.cleanup()
+        if self._folder is not None:
+            self._folder.remove()
+
+    async def _end_later(self, runner: Runner) -> None:
+        """Stop the application from before a reload after the data path has switched to the new
+        one.
+        """
+        try:
+            await asyncio.sleep(_OLD_SECONDS)
+        finally:
+            await runner.cleanup()
+
+    def _own_folder(self) -> Path:
+        if self._folder is None:
+            self._folder = ScratchFolder()
+        return self._folder.path

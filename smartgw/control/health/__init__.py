@@ -1,0 +1,1 @@
+"""Status, problems, metrics and the heartbeats between gateways."""

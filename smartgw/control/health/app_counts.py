@@ -1,0 +1,135 @@
+"""Counts requests by app, for `/metrics/apps` (contract 17.24)."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+from smartgw.base.table_quota import TableQuota
+from smartgw.base.telemetry.model_counts import ModelCounts
+from smartgw.base.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, HostCounts, TrafficCounts
+from smartgw.base.telemetry.traffic_counts import OTHER as OTHER
+
+MAX_APPS: Final = 1000
+MAX_PAIRS: Final = 1000
+"""Pairs of an app and a key. Like `MAX_APPS` and `MAX_UPSTREAMS`, this is for one tenant."""
+MAX_UPSTREAMS: Final = 10_000
+"""Combinations of an app, a route and an upstream."""
+_GUARANTEED: Final = 16
+"""Label values of each kind that a tenant gets, however many the other tenants have."""
+CallLabels = tuple[str, str, int]
+"""App id, caller and status."""
+
+
+@dataclass(slots=True)
+class AppTotals:
+    """The requests for one app, the errors of the gateway by reason, and the requests by route and
+    upstream.
+    """
+
+    requests: HostCounts = field(default_factory=HostCounts)
+    errors: Counter[str] = field(default_factory=Counter)
+    upstreams: Counter[tuple[str, str]] = field(default_factory=Counter)
+    tenant: str = ""
+
+
+class AppCounts:
+    """The counts of each tenant's first registered apps. They begin when they are first read.
+
+    Attributes:
+        models: the metrics of model calls, which count from the start.
+    """
+
+    def __init__(self, tenant_of: Callable[[str], str] = lambda _: "") -> None:
+        """`tenant_of` returns the tenant of an app."""
+        self._tenant_of = tenant_of
+        self._app_quota = TableQuota(MAX_APPS, _GUARANTEED)
+        self._pair_quota = TableQuota(MAX_PAIRS, _GUARANTEED)
+        self._upstream_quota = TableQuota(MAX_UPSTREAMS, _GUARANTEED)
+        self.models = ModelCounts(tenant_of)
+        self._wanted = False
+        self._apps = {OTHER: AppTotals()}
+        # With the tenant whose quota each one counts against.
+        self._pairs: dict[tuple[str, str], str] = {}
+        self._calls: Counter[CallLabels] = Counter()
+        self._units: Counter[CallLabels] = Counter()
+
+    def read(self) -> Mapping[str, AppTotals]:
+        """Return the counts by app."""
+        self._wanted = True
+        return dict(self._apps)
+
+    def read_calls(self) -> tuple[Mapping[CallLabels, int], Mapping[CallLabels, int]]:
+        """Return the requests and the units of callers."""
+        return dict(self._calls), dict(self._units)
+
+    def add(self, counts: TrafficCounts, is_registered: Callable[[str], bool]) -> None:
+        """Add the counts of a period."""
+        self.models.add(counts.models, is_registered)
+        if not self._wanted:
+            return
+        for app_id in [*self._apps]:
+            if app_id != OTHER and not is_registered(app_id):
+                gone = self._apps.pop(app_id)
+                self._app_quota.remove(gone.tenant)
+                self._upstream_quota.remove(gone.tenant, len(gone.upstreams))
+                for pair in [pair for pair in self._pairs if pair[0] == app_id]:
+                    self._pair_quota.remove(self._pairs.pop(pair))
+                for counter in (self._calls, self._units):
+                    for labels in [labels for labels in counter if labels[0] == app_id]:
+                        del counter[labels]
+        seen = {app_id for app_id, _ in chain(counts.hosts, counts.errors)}
+        totals = {app_id: self._totals(app_id, is_registered) for app_id in seen}
+        for (app_id, host_id), host in counts.hosts.items():
+            total = totals[app_id].requests
+            if host_id:
+                total.add(host)
+            else:
+                total.add_requests(host)
+        for (app_id, reason), count in counts.errors.items():
+            totals[app_id].errors[reason] += count
+        for (app_id, route, upstream), count in counts.upstreams.items():
+            if app_id in self._apps:
+                # Those of other apps could be any number.
+                self._count_upstream(self._apps[app_id], (route, upstream), count)
+        for (app_id, caller, status, _, _), numbers in counts.calls.items():
+            labels = (*self._pair(app_id, caller, is_registered), status)
+            self._calls[labels] += numbers[0]
+            self._units[labels] += numbers[1]
+
+    def _count_upstream(self, app: AppTotals, labels: tuple[str, str], count: int) -> None:
+        if labels not in app.upstreams and not self._upstream_quota.available(app.tenant):
+            labels = OTHER, OTHER
+        if labels not in app.upstreams:
+            self._upstream_quota.add(app.tenant)
+        app.upstreams[labels] += count
+
+    def _pair(
+        self, app_id: str, caller: str, is_registered: Callable[[str], bool]
+    ) -> tuple[str, str]:
+        """Return the labels of an app and a caller. Only keys have one of their own."""
+        if not is_registered(app_id):
+            return OTHER, OTHER
+        if caller in (ANONYMOUS, UNKNOWN):
+            return app_id, caller
+        pair = app_id, caller
+        # The text of a token or a session has its issuer, and a space.
+        if " " in caller:
+            return app_id, OTHER
+        if pair not in self._pairs:
+            tenant = self._tenant_of(app_id)
+            if not self._pair_quota.available(tenant):
+                return app_id, OTHER
+            self._pair_quota.add(tenant)
+            self._pairs[pair] = tenant
+        return pair
+
+    def _totals(self, app_id: str, is_registered: Callable[[str], bool]) -> AppTotals:
+        if app_id not in self._apps:
+            tenant = self._tenant_of(app_id)
+            if not is_registered(app_id) or not self._app_quota.available(tenant):
+                return self._apps[OTHER]
+            self._app_quota.add(tenant)
+            self._apps[app_id] = AppTotals(tenant=tenant)
+        return self._apps[app_id]

@@ -1,0 +1,136 @@
+"""The last changes of all gateways: who changed what, before and after (contract 17.15).
+
+Gateways tell each other on the subjects of their reports.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from pydantic import ValidationError
+
+from smartgw.control.health.events import EventKind, EventLog
+from smartgw.control.health.heartbeat import (
+    MAX_BYTES,
+    Line,
+    Moment,
+    Name,
+    Reported,
+    opened,
+    subject_of,
+)
+from smartgw_hosts.protocol.identity import PublicKey
+
+CONTEXT: Final = b"smartgw/change/v1"
+MAX_CHANGES: Final = 1000
+MAX_KEPT: Final = 8 << 20
+"""Bytes of all kept changes. The oldest make room."""
+
+
+class ReportedChange(Reported):
+    """A change by a caller of the API.
+
+    Attributes:
+        time: Unix seconds.
+        request_id: that of the caller's request.
+        subject: the ids of what was changed.
+        before, after: JSON values without secrets, as in the audit log.
+        cut: they were too large to be kept.
+        generation: None if it did not write the shared state.
+    """
+
+    gateway: Name
+    cluster: Name
+    time: Moment
+    request_id: Name
+    author: Name
+    action: Name
+    subject: Line
+    before: Any = None
+    after: Any = None
+    cut: bool = False
+    generation: int | None = None
+    note: Name = ""
+
+    def encode(self) -> bytes:
+        """Return it as JSON, without `before` and `after` if it is too large for a message."""
+        data = self.model_dump_json().encode()
+        if len(data) <= MAX_BYTES:
+            return data
+        cut = {"before": None, "after": None, "cut": True}
+        return self.model_copy(update=cut).model_dump_json().encode()
+
+
+def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> ReportedChange | None:
+    """Return the change of a message, or None if it is invalid. See `report.decode`."""
+    data = opened(CONTEXT, payload, keys)
+    try:
+        change = None if data is None else ReportedChange.model_validate_json(data)
+    except ValidationError:
+        return None
+    if change is None or subject != subject_of(change.cluster, change.gateway):
+        return None
+    return change
+
+
+class ChangeLog:
+    """Keeps the last changes, the newest at the end.
+
+    Attributes:
+        events: each change is one of them, too.
+        tell: called with the JSON of each change that was made here.
+    """
+
+    def __init__(self) -> None:
+        self.events = EventLog()
+        self.tell: Callable[[bytes], None] = lambda data: None
+        self._kept: deque[tuple[int, ReportedChange]] = deque()
+        self._size = 0
+
+    def note(self, change: ReportedChange) -> None:
+        """Record a change that was made here."""
+        data = change.encode()
+        self._keep(ReportedChange.model_validate_json(data), len(data))
+        self.events.note(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
+        self.tell(data)
+
+    def heard(self, change: ReportedChange, size: int) -> None:
+        """Record a change that was made at another gateway. `size` is that of its message."""
+        self._keep(change, size)
+        what = f"{change.action} by {change.author} at {change.gateway}"
+        self.events.note(EventKind.ELSEWHERE, change.subject, what)
+
+    def add_past(self, changes: Sequence[ReportedChange]) -> None:
+        """Add those of some earlier changes that were not heard of."""
+        known = {change.request_id for _, change in self._kept}
+        missed = ((len(one.encode()), one) for one in changes if one.request_id not in known)
+        merged = sorted((*missed, *self._kept), key=lambda pair: pair[1].time)
+        self._kept, self._size = deque(), 0
+        for size, change in merged:
+            self._keep(change, size)
+
+    def _keep(self, change: ReportedChange, size: int) -> None:
+        self._kept.append((size, change))
+        self._size += size
+        while len(self._kept) > MAX_CHANGES or self._size > MAX_KEPT:
+            self._size -= self._kept.popleft()[0]
+
+    def find(self, text: str, most: int) -> tuple[list[ReportedChange], int]:
+        """Return the newest changes with this text, the newest first, and how many there are."""
+        sought = text.casefold()
+        found = [
+            change
+            for _, change in reversed(self._kept)
+            if sought
+            in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
+        ]
+        return [*islice(found, most)], len(found)
+
+    def authors(self) -> dict[int, str]:
+        """Return who made each kept change of the shared state, by generation."""
+        return {change.generation: change.author for _, change in self._kept if change.generation}
+
+    def of_request(self, request_id: str) -> list[ReportedChange]:
+        """Return the changes that a request made, the oldest first."""
+        return [change for _, change in self._kept if change.request_id == request_id]

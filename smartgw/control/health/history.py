@@ -1,0 +1,67 @@
+"""Follows the problems of one gateway over time: since when, how often, and what has ended."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, Problem, ProblemId, Subject
+
+RESOLVED_SECONDS: Final = 600.0
+"""For so long a problem that has ended is still listed (17.4)."""
+
+
+@dataclass(slots=True)
+class Course:
+    """A problem over time. Times are Unix seconds.
+
+    Attributes:
+        times: how often it has begun. One that comes and goes stays one.
+        ended: when it ended, None while it is there.
+    """
+
+    problem: Problem
+    since: float
+    times: int = 1
+    ended: float | None = None
+
+
+class ProblemHistory:
+    """The present problems and those that ended lately."""
+
+    def __init__(self) -> None:
+        self._courses: dict[tuple[ProblemId, Subject], Course] = {}
+        self._new: dict[tuple[ProblemId, Subject], float] = {}
+
+    @property
+    def courses(self) -> Sequence[Course]:
+        """All of them, in the order of `judge`, and those that have ended at the end."""
+        return tuple(sorted(self._courses.values(), key=lambda one: one.ended is not None))
+
+    def follow(self, problems: Sequence[Problem], now: float) -> tuple[list[Course], list[Course]]:
+        """Apply the present problems. Return those that began and those that ended.
+
+        One that is there for a single look is none: a busy machine has many of these.
+        """
+        before, self._courses = self._courses, {}
+        new, self._new = self._new, {}
+        begun, ended = [], []
+        for problem in problems:
+            course = before.get(problem.key)
+            if course is None or course.ended is not None:
+                since = new.get(problem.key)
+                if since is None:
+                    self._new[problem.key] = now
+                    continue
+                times = 1 if course is None else course.times + 1
+                course = Course(problem, since, times)
+                begun.append(course)
+            before.pop(problem.key, None)
+            course.problem = problem
+            self._courses[problem.key] = course
+        for key, course in before.items():
+            if course.ended is None:
+                course.ended = now
+                ended.append(course)
+            if now - course.ended < RESOLVED_SECONDS and len(self._courses) < MAX_PROBLEMS:
+                self._courses[key] = course
+        return begun, ended

@@ -1,0 +1,165 @@
+"""Decides which NATS servers and bucket replicas are unhealthy (contract 1.7)."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Final, Self
+
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.control.health.events import named
+
+REPLICA_SILENCE: Final = 4.0
+"""Seconds without contact after which a replica is offline. Raft sends a heartbeat every second."""
+
+
+class ServerState(StrEnum):
+    """The state of a NATS server, as one gateway sees it."""
+
+    UP = "up"
+    UNREACHABLE = "unreachable"
+    PARTITIONED = "partitioned"
+
+
+class ReplicaState(StrEnum):
+    """The state of one copy of a bucket, as the bucket's leader sees it."""
+
+    LEADER = "leader"
+    CURRENT = "current"
+    BEHIND = "behind"
+    OFFLINE = "offline"
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """What the monitor has seen at one address.
+
+    Attributes:
+        name: the server's name, or its address if it has none or was never reached.
+        error: why there is no connection, or "" while there is one.
+        missing: the other reachable servers whose test messages do not arrive here.
+    """
+
+    name: str
+    address: str
+    error: str = ""
+    missing: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class ServerStatus:
+    """One NATS server. `detail` says why it is not up."""
+
+    name: str
+    address: str
+    state: ServerState
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """One copy of a bucket. `lag` is the number of operations that it lacks."""
+
+    server: str
+    state: ReplicaState
+    lag: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BucketStatus:
+    """The replicas of a bucket. `error` says why they are unknown."""
+
+    name: str
+    configured: int
+    replicas: tuple[Replica, ...] = ()
+    error: str = ""
+
+    @classmethod
+    def parse(cls, name: str, info: Mapping[str, Any], server: str) -> Self:
+        """Parse a JetStream stream info response, which `server` delivered.
+
+        Raises:
+            KeyError, TypeError, ValueError, AttributeError: the response is malformed.
+        """
+        configured = int(info["config"]["num_replicas"])
+        cluster = info.get("cluster") or {"leader": server}
+        if not cluster.get("leader"):
+            return cls(name, configured, error="no leader")
+        replicas = [Replica(str(cluster["leader"]), ReplicaState.LEADER)]
+        for peer in cluster.get("replicas") or ():
+            silence = peer.get("active", 0) / 1e9
+            # A new leader reports 0 for a replica that it has never heard from.
+            never_seen = not silence and not peer.get("current")
+            if peer.get("offline") or never_seen or silence > REPLICA_SILENCE:
+                state = ReplicaState.OFFLINE
+            else:
+                state = ReplicaState.CURRENT if peer.get("current") else ReplicaState.BEHIND
+            replicas.append(Replica(str(peer["name"]), state, int(peer.get("lag", 0))))
+        return cls(name, configured, tuple(sorted(replicas, key=lambda one: one.server)))
+
+    @property
+    def degraded(self) -> bool:
+        """Whether the bucket shows that its servers have lost contact with each other."""
+        if self.error:
+            return self.configured > 1
+        return any(replica.state is ReplicaState.OFFLINE for replica in self.replicas)
+
+
+def evaluate_servers(observations: Iterable[Observation]) -> list[ServerStatus]:
+    """Return the state of each server, which may have been observed at several addresses.
+
+    Both sides of a partition miss each other's messages. The smaller side misses more servers, so
+    it is the one reported.
+    """
+    by_name: dict[str, Observation] = {}
+    for one in sorted(observations, key=lambda one: bool(one.error)):
+        by_name.setdefault(one.name, one)
+    reachable = {name for name, one in by_name.items() if not one.error}
+    missing = {name: by_name[name].missing & reachable for name in reachable}
+    worst = max(map(len, missing.values()), default=0)
+    servers = []
+    for name, one in sorted(by_name.items()):
+        if one.error:
+            servers.append(ServerStatus(name, one.address, ServerState.UNREACHABLE, one.error))
+        elif worst and len(missing[name]) == worst:
+            detail = f"cut off from {named(sorted(missing[name]))}"
+            servers.append(ServerStatus(name, one.address, ServerState.PARTITIONED, detail))
+        else:
+            servers.append(ServerStatus(name, one.address, ServerState.UP))
+    return servers
+
+
+def isolated(servers: Sequence[ServerStatus]) -> set[str]:
+    """Return the partitioned servers if most servers are up, so that clients should leave them."""
+    up = sum(server.state is ServerState.UP for server in servers)
+    if 2 * up <= len(servers):
+        return set()
+    return {server.name for server in servers if server.state is ServerState.PARTITIONED}
+
+
+def server_fault(server: ServerStatus) -> PartFault:
+    """Return the fault of a server that is not up."""
+    label = server.name if server.name == server.address else f"{server.name} ({server.address})"
+    if server.state is ServerState.PARTITIONED:
+        why = f"is {server.detail}"
+        step = "Check the cluster routes of this server and the network to the other servers."
+    else:
+        why = f"is unreachable: {server.detail}"
+        step = "Check the network to its machine, and run there: systemctl status nats-server"
+    facts = {"server": label, "why": why, "next": step}
+    return PartFault(ProblemId.NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server.name))
+
+
+def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartFault]]:
+    """Yield each server that has a replica that is not current, with its fault."""
+    outdated: dict[str, list[str]] = {}
+    for bucket in buckets:
+        for replica in bucket.replicas:
+            if replica.state in (ReplicaState.BEHIND, ReplicaState.OFFLINE):
+                outdated.setdefault(replica.server, []).append(f"{bucket.name} ({replica.state})")
+    for server, names in outdated.items():
+        facts = {
+            "server": server,
+            "why": f"has no current replica of {', '.join(names)}",
+            "next": "Check that it is running, has free disk space and reaches the other servers.",
+        }
+        yield server, PartFault(ProblemId.NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server))

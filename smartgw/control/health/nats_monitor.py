@@ -1,0 +1,295 @@
+"""Monitors every NATS server and the replicas of the buckets (contract 1.7).
+
+A client only notices the failure of the server that it is connected to. So the monitor keeps one
+connection to each server of a NATS cluster, and sends test messages between these connections to
+detect partitions. With a single server it opens no connection.
+"""
+
+import asyncio
+import logging
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final
+
+from smartgw.base.settings.load import Settings
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.control.health.events import named
+from smartgw.control.health.nats import (
+    BucketStatus,
+    Observation,
+    ServerState,
+    ServerStatus,
+    evaluate_servers,
+    isolated,
+    replica_faults,
+    server_fault,
+)
+from smartgw.state import jetstream
+from smartgw.state.bus import make_bus
+from smartgw.state.jetstream import JetStreamError
+from smartgw.state.store import Store
+from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.bus.connection import BusAddress
+from smartgw_hosts.tasks import end
+
+ROUND_SECONDS: Final = 1.0
+"""Time between two checks. Durations are counted in rounds, which stop while the gateway is
+frozen, so that the gateway does not blame NATS for its own stall."""
+MISSED_ROUNDS: Final = 4
+"""Rounds without a test message after which two servers count as partitioned."""
+REPORT_ROUNDS: Final = 3
+"""Consecutive checks that must fail before there is a problem, so that a reconnect is none."""
+FORGET_ROUNDS: Final = 3600
+"""Rounds after which an unreachable server is forgotten, unless it is in `bus.servers`."""
+MOVE_ROUNDS: Final = 15
+"""Minimum rounds between two attempts to leave a partitioned server."""
+MAX_ADVERTISED: Final = 16
+"""Maximum number of monitored addresses that are not in `bus.servers`."""
+REPLICATED_POLL_SECONDS: Final = 2.0
+SINGLE_POLL_SECONDS: Final = 30.0
+"""Time between two queries for the buckets, with and without replicas."""
+
+_GENERATED_NAME: Final = re.compile(r"N[A-Z2-7]{55}")
+"""The id that a server without `server_name` uses as its name. It changes with each start."""
+
+_log = logging.getLogger(__name__)
+
+
+class _Probe:
+    """The connection to one address. `heard` has the last round of each server's test message."""
+
+    def __init__(self, bus: Bus, address: str, *, configured: bool) -> None:
+        self.bus = bus
+        self.address = address
+        self.configured = configured
+        self.name = address
+        self.reached = False
+        self.down_rounds = 0
+        self.heard: dict[str, int] = {}
+
+    @property
+    def error(self) -> str:
+        """Why there is no connection, or ""."""
+        if not self.down_rounds:
+            return ""
+        fault = self.bus.failing.get(self.address, "timeout")
+        if "refused" in fault or "Connect call failed" in fault:
+            return "connection refused"
+        return "no response" if "time" in fault.lower() else fault
+
+
+class NatsMonitor:
+    """Creates the gateway's NATS connections, and tracks the health of the servers behind them."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
+        self._subject = f"{inbox}.monitor.{secrets.token_hex(8)}"
+        self._may_test_routes = True
+        self._connections: list[Bus] = []
+        self._probes: dict[str, _Probe] = {}
+        self._round = 0
+        self._moved_in_round = -MOVE_ROUNDS
+        self._servers: list[ServerStatus] = []
+        self._buckets: dict[str, BucketStatus] = {}
+        self._server_failures: dict[str, int] = {}
+        self._replica_failures: dict[str, int] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def connection(
+        self, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
+    ) -> Bus:
+        """Return a connection as `make_bus` does, and keep it away from partitioned servers."""
+        bus = make_bus(self._settings, purpose, before, on_state)
+        self._connections.append(bus)
+        return bus
+
+    def start(self, bus: Bus, store: Store | None) -> None:
+        """Start monitoring the servers that `bus` knows, and the buckets if there is a `store`."""
+        self._tasks.append(asyncio.create_task(self._watch_servers(bus), name="NATS servers"))
+        if store is not None:
+            watch = self._watch_buckets(bus, store)
+            self._tasks.append(asyncio.create_task(watch, name="NATS buckets"))
+
+    async def stop(self) -> None:
+        """Stop monitoring. The connections from `connection` stay open."""
+        await end(*self._tasks)
+        await asyncio.gather(*(probe.bus.stop() for probe in self._probes.values()))
+
+    def degraded(self) -> bool:
+        """Return whether NATS may be losing heartbeats although the gateway is connected."""
+        return bool(self._server_failures) or any(one.degraded for one in self._buckets.values())
+
+    def status(self) -> dict[str, Any]:
+        """Return the `nats` section of the status."""
+        return {
+            "degraded": self.degraded(),
+            "servers": [asdict(server) for server in self._servers],
+            "buckets": [asdict(bucket) for _, bucket in sorted(self._buckets.items())],
+        }
+
+    def faults(self, unheard: list[str]) -> Iterator[PartFault]:
+        """Yield the current faults. `unheard` are the hosts that serve without heartbeats."""
+        for server in self._servers:
+            if self._server_failures.get(server.name, 0) >= REPORT_ROUNDS:
+                yield server_fault(server)
+        for name, fault in replica_faults(self._buckets.values()):
+            if self._replica_failures.get(name, 0) >= REPORT_ROUNDS:
+                yield fault
+        if unheard:
+            yield PartFault(ProblemId.HOSTS_UNHEARD, {"hosts": named(unheard)})
+
+    # ---- servers ----
+
+    async def _watch_servers(self, bus: Bus) -> None:
+        while True:
+            try:
+                await self._check_servers(bus)
+            except Exception:  # one error must not leave the servers unmonitored
+                _log.exception("the NATS servers could not be checked")
+            await asyncio.sleep(ROUND_SECONDS)
+
+    async def _check_servers(self, bus: Bus) -> None:
+        self._round += 1
+        await self._update_probes(bus)
+        if self._probes:
+            self._servers = evaluate_servers(self._observe())
+        else:
+            address = bus.addresses[0]
+            name = _display_name(bus.server_name, address)
+            error = "" if bus.connected else "no connection"
+            self._servers = evaluate_servers([Observation(name, address, error)])
+            return  # the only server's failure is reported as bus_down
+        # After a full outage, the monitor's connections need a moment to return, too.
+        earlier = self._server_failures if bus.connected else {}
+        self._server_failures = {
+            server.name: earlier.get(server.name, 0) + 1
+            for server in self._servers
+            if server.state is not ServerState.UP
+        }
+        self._leave_isolated_servers()
+
+    async def _update_probes(self, bus: Bus) -> None:
+        """Open a connection to each new address, and close those of servers that are long gone."""
+        probes = self._probes.values()
+        if self._may_test_routes and any("permissions violation" in p.bus.fault for p in probes):
+            self._may_test_routes = False
+            _log.warning(
+                "partitions between NATS servers are only detected through bucket replicas; allow "
+                "the gateway's NATS user to publish and subscribe to %s.*",
+                self._subject.rpartition(".")[0],
+            )
+            for probe in probes:
+                # A refused subscription keeps a connection from being established.
+                if not probe.bus.connected:
+                    await probe.bus.stop()
+                    probe.bus = bus.pinned_to(probe.bus.configured[0])
+                    await probe.bus.start()
+        for probe in list(self._probes.values()):
+            if not probe.configured and probe.down_rounds > FORGET_ROUNDS:
+                await self._probes.pop(probe.address).bus.stop()
+        advertised = bus.advertised
+        if len(bus.configured) == 1 and not advertised:
+            return
+        for address in bus.configured:
+            await self._add_probe(bus, address, configured=True)
+        for address in advertised:
+            if len(self._probes) < len(bus.configured) + MAX_ADVERTISED:
+                await self._add_probe(bus, address, configured=False)
+
+    async def _add_probe(self, bus: Bus, address: BusAddress, *, configured: bool) -> None:
+        if str(address) in self._probes:
+            return
+        probe = _Probe(bus.pinned_to(address), str(address), configured=configured)
+        self._probes[probe.address] = probe
+        if self._may_test_routes:
+            probe.bus.subscribe(self._subject, partial(self._received, probe), limit=1000)
+        await probe.bus.start()
+
+    def _received(self, probe: _Probe, subject: str, payload: bytes) -> None:
+        sender = payload.decode(errors="replace")
+        if sender in probe.heard:
+            probe.heard[sender] = self._round
+
+    def _observe(self) -> Iterator[Observation]:
+        """Send this round's test messages, and yield what is known about each address."""
+        senders: dict[str, _Probe] = {}
+        for probe in self._probes.values():
+            if probe.bus.connected:
+                probe.name = _display_name(probe.bus.server_name, probe.address)
+                probe.reached = True
+                probe.down_rounds = 0
+                senders.setdefault(probe.bus.server_name, probe)
+            else:
+                probe.down_rounds += 1
+        names = {probe.name for probe in senders.values()} if self._may_test_routes else set()
+        for probe in self._probes.values():
+            if probe.down_rounds:
+                probe.heard.clear()
+                # A server may advertise addresses that were never meant for this gateway.
+                if probe.reached or (probe.configured and probe.bus.failing):
+                    yield Observation(probe.name, probe.address, probe.error)
+            elif probe in senders.values():
+                probe.heard = {name: probe.heard.get(name, self._round) for name in names}
+                oldest = self._round - MISSED_ROUNDS
+                missing = frozenset(name for name, at in probe.heard.items() if at < oldest)
+                if probe.name in missing:
+                    # It does not even return its own message, so no route is to blame.
+                    yield Observation(probe.name, probe.address, "no response")
+                else:
+                    yield Observation(probe.name, probe.address, missing=missing)
+                if self._may_test_routes:
+                    probe.bus.publish(self._subject, probe.name.encode())
+
+    def _leave_isolated_servers(self) -> None:
+        """Reconnect elsewhere, because an isolated server delivers no changes or revocations."""
+        if self._round < self._moved_in_round + MOVE_ROUNDS:
+            return
+        names = isolated(self._servers)
+        ids = {probe.bus.server_name for probe in self._probes.values() if probe.name in names}
+        for bus in self._connections:
+            if bus.connected and bus.server_name in ids:
+                self._moved_in_round = self._round
+                bus.reconnect()
+
+    # ---- buckets ----
+
+    async def _watch_buckets(self, bus: Bus, store: Store) -> None:
+        settings = self._settings
+        names = [settings.state.bucket, f"{settings.state.bucket}-usage"]
+        if settings.listen.https and settings.certs.authorities:
+            names.append(f"{settings.state.bucket}-certs")
+        while not store.loaded:  # noqa: ASYNC110
+            await asyncio.sleep(ROUND_SECONDS)
+        while True:
+            began = time.monotonic()
+            await asyncio.gather(*(self._query_bucket(bus, store, name) for name in names))
+            self._replica_failures = {
+                name: self._replica_failures.get(name, 0) + 1
+                for name, _ in replica_faults(self._buckets.values())
+            }
+            buckets = self._buckets.values()
+            settled = buckets and all(one.configured == 1 and not one.error for one in buckets)
+            interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
+            await asyncio.sleep(max(ROUND_SECONDS, began + interval - time.monotonic()))
+
+    async def _query_bucket(self, bus: Bus, store: Store, name: str) -> None:
+        try:
+            response = await store.requests.ask(jetstream.bucket_question(name))
+            info = jetstream.answer(response.payload)
+            self._buckets[name] = BucketStatus.parse(name, info, bus.server_name)
+        except (BusAway, JetStreamError) as error:
+            if isinstance(error, JetStreamError) and error.code == jetstream.NOT_FOUND:
+                self._buckets.pop(name, None)
+            elif (known := self._buckets.get(name)) is not None:
+                self._buckets[name] = BucketStatus(name, known.configured, error=str(error))
+        except (KeyError, TypeError, ValueError, AttributeError):
+            self._buckets[name] = BucketStatus(name, 0, error="malformed response")
+
+
+def _display_name(server_name: str, address: str) -> str:
+    return address if not server_name or _GENERATED_NAME.fullmatch(server_name) else server_name

@@ -1,0 +1,185 @@
+"""Lets a gateway send read-only queries to the other gateways of its installation (contract 17.37).
+
+Queries and answers travel on the subjects of the gateways' reports, so they need no further NATS
+permissions. Like reports, they are signed with the key of the sender's cluster.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import secrets
+import zlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from pydantic import ValidationError
+
+from smartgw.control.health.heartbeat import MAX_BYTES, Name, Reported, opened, signed, subject_of
+from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
+from smartgw_hosts.tasks import end
+
+CONTEXT: Final = b"smartgw/query/v1"
+MAX_RUNNING: Final = 32
+"""Queries that a gateway answers concurrently. Further ones are dropped."""
+MAX_WAITING: Final = 256
+"""Queries of this gateway that may wait for answers."""
+MAX_ANSWER_BYTES: Final = 2 << 20
+"""Size of an answer before compression."""
+TOO_LARGE: Final = 413
+"""The status of an answer that does not fit into a NATS message."""
+_QUERY: Final = b"?"
+_ANSWER: Final = b"="
+_ID_BYTES: Final = 16
+_HEADER_BYTES: Final = 1 + _ID_BYTES
+
+_log = logging.getLogger(__name__)
+
+
+class GatewayQuery(Reported):
+    """A read-only API operation for other gateways to run.
+
+    Attributes:
+        operation: the name of the operation.
+        path, query: its parameters.
+        to: the gateway that should answer, as `cluster/gateway`, or empty for all gateways.
+        bucket: the sender's shared state, because installations may share a NATS account.
+    """
+
+    operation: Name
+    path: Mapping[Name, str] = {}
+    query: Mapping[Name, Any] = {}
+    to: Name = ""
+    bucket: Name = ""
+
+
+class QueryAnswer(Reported):
+    """The HTTP status and JSON body with which a gateway answers a query."""
+
+    status: int
+    body: Mapping[str, Any] = {}
+
+
+@dataclass(slots=True)
+class _Pending:
+    missing: set[str]
+    answers: dict[str, QueryAnswer] = field(default_factory=dict)
+    complete: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class GatewayQueries:
+    """Sends queries, and answers those of other gateways with `handler`.
+
+    Args:
+        publish: sends a NATS message, and returns False without a connection.
+        keys_of: returns the keys of a cluster, or None if its gateways are not trusted.
+    """
+
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        gateway: str,
+        bucket: str,
+        identity: Identity | None,
+        publish: Callable[[str, bytes], bool],
+        keys_of: Callable[[str], Sequence[PublicKey] | None],
+    ) -> None:
+        self.handler: Callable[[GatewayQuery], Awaitable[QueryAnswer]] | None = None
+        self._name = f"{cluster}/{gateway}"
+        self._subject = subject_of(cluster, gateway)
+        self._bucket = bucket
+        self._identity = identity
+        self._publish = publish
+        self._keys_of = keys_of
+        self._pending: dict[bytes, _Pending] = {}
+        self._running: set[asyncio.Task[None]] = set()
+
+    async def stop(self) -> None:
+        """Stop answering queries."""
+        self.handler = None
+        await end(*self._running)
+
+    async def send(
+        self, query: GatewayQuery, expected: Collection[str], seconds: float
+    ) -> dict[str, QueryAnswer]:
+        """Send a query, and wait up to `seconds` for the answers of the `expected` gateways.
+
+        Returns:
+            The answers that have arrived, by `cluster/gateway`.
+        """
+        if len(self._pending) >= MAX_WAITING:
+            return {}
+        query_id = secrets.token_bytes(_ID_BYTES)
+        data = query.model_copy(update={"bucket": self._bucket}).model_dump_json().encode()
+        pending = _Pending(set(expected))
+        self._pending[query_id] = pending
+        try:
+            if expected and self._send(_QUERY + query_id + data):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await pending.complete.wait()
+        finally:
+            del self._pending[query_id]
+        return pending.answers
+
+    def receive(self, subject: str, payload: bytes) -> bool:
+        """Process a message of another gateway. Return False if it is no query or answer."""
+        header = payload[SIGNATURE_BYTES : SIGNATURE_BYTES + _HEADER_BYTES]
+        kind = header[:1]
+        query_id = header[1:]
+        if kind not in (_QUERY, _ANSWER):
+            return False
+        # Every gateway receives every answer, but only the sender of the query verifies it.
+        if kind == _ANSWER and query_id not in self._pending:
+            return True
+        _, cluster, _, gateway, _ = subject.split(".")
+        keys = self._keys_of(cluster)
+        data = None if keys is None else opened(CONTEXT, payload, keys)
+        if data is not None:
+            with contextlib.suppress(ValidationError, zlib.error):
+                if kind == _QUERY:
+                    self._start(query_id, GatewayQuery.model_validate_json(data[_HEADER_BYTES:]))
+                else:
+                    self._collect(query_id, f"{cluster}/{gateway}", data[_HEADER_BYTES:])
+        return True
+
+    def _collect(self, query_id: bytes, sender: str, compressed: bytes) -> None:
+        pending = self._pending[query_id]
+        if sender not in pending.missing:
+            return
+        data = zlib.decompressobj().decompress(compressed, MAX_ANSWER_BYTES)
+        pending.answers[sender] = QueryAnswer.model_validate_json(data)
+        pending.missing.remove(sender)
+        if not pending.missing:
+            pending.complete.set()
+
+    def _start(self, query_id: bytes, query: GatewayQuery) -> None:
+        addressed = query.bucket == self._bucket and query.to in ("", self._name)
+        if addressed and len(self._running) < MAX_RUNNING:
+            task = asyncio.create_task(self._answer(query_id, query), name="gateway query")
+            self._running.add(task)
+            task.add_done_callback(self._running.discard)
+
+    async def _answer(self, query_id: bytes, query: GatewayQuery) -> None:
+        if self.handler is None:
+            return
+        try:
+            answer = await self.handler(query)
+        except Exception:
+            _log.exception("could not answer the query %r of another gateway", query.operation)
+            return
+        self._send(_ANSWER + query_id + (_packed(answer) or _packed(QueryAnswer(status=TOO_LARGE))))
+
+    def _send(self, data: bytes) -> bool:
+        return self._publish(self._subject, signed(CONTEXT, data, self._identity))
+
+
+def _packed(answer: QueryAnswer) -> bytes:
+    """Return an answer in compressed form, or no bytes if it is too large for a message."""
+    data = json.dumps({"status": answer.status, "body": answer.body}).encode()
+    if len(data) > MAX_ANSWER_BYTES:
+        return b""
+    compressed = zlib.compress(data, 1)
+    return compressed if len(compressed) <= MAX_BYTES - _HEADER_BYTES else b""

@@ -1,0 +1,284 @@
+"""Finds gateway errors that began with a change of an app or its rules (contract 17.8).
+
+An error counts against a change only if the changed records can cause it, if it was not as common
+before, and if the app recently served similar requests. The last condition keeps scanners from
+raising an alarm, because they request paths that never worked. Times are monotonic.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.table_quota import TableQuota
+from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, section_bit
+from smartgw.control.health.traffic import LEAST, STEP, STEPS, AppMinute
+
+MIN_ERRORS: Final = 10
+MIN_SHARE: Final = 0.1
+"""Share of an app's requests in the last minute that a change must break."""
+OUTAGE_SHARE: Final = 0.9
+"""Share of failing requests at which an app counts as down."""
+ONSET_SECONDS: Final = 90.0
+"""A change is cleared after so long without errors. A lower rate limit takes a minute to show."""
+WATCH_SECONDS: Final = 900.0
+"""After so long, a change is reported only while its app is down. Other errors may be intended."""
+SECTION_SECONDS: Final = 600.0
+"""Served sections are remembered for one to two times this long."""
+_MAX_PATHS: Final = 16
+_MAX_LATER: Final = 3
+
+ROUTING_ERRORS: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH))
+
+
+@dataclass(frozen=True, slots=True)
+class AppChange:
+    """What a change did to one app.
+
+    Attributes:
+        app_id: The app, or None for the plugins of all apps.
+        reasons: The errors that the change can cause.
+        names: The labels and hostnames that may no longer lead to the app.
+    """
+
+    app_id: str | None
+    generation: int
+    reasons: frozenset[str]
+    names: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Counts:
+    """The requests of an app in some period.
+
+    Attributes:
+        errors: The gateway's errors by reason.
+        regressed: The estimated part of `errors` that hit sections which the app served before.
+        paths: Samples of the paths that no route matched.
+    """
+
+    start: float = 0.0
+    requests: int = 0
+    errors: Counter[str] = field(default_factory=Counter)
+    regressed: Counter[str] = field(default_factory=Counter)
+    paths: Counter[str] = field(default_factory=Counter)
+
+
+@dataclass(slots=True)
+class _Suspect:
+    """A recent change of an app, and the app's requests since then.
+
+    Attributes:
+        baseline: The requests before the change.
+        sections: The sections that the app served before the change; see `section_bit`.
+        since: When counting began, at this change or at the last of `later`.
+        later: The generations that changed the app again while its requests were failing.
+        failed_at: When the change was last found to break requests.
+    """
+
+    change: AppChange
+    tenant: str
+    baseline: _Counts
+    sections: int
+    since: float
+    later: tuple[int, ...] = ()
+    failed_at: float | None = None
+    steps: deque[_Counts] = field(default_factory=deque)
+
+    def step(self, now: float) -> _Counts:
+        """Return the counts to which requests are added now."""
+        if not self.steps or now >= self.steps[-1].start + STEP:
+            self.steps.append(_Counts(now))
+        return self.steps[-1]
+
+    def minute(self, now: float) -> _Counts:
+        """Return the sum of the last minute, and drop older counts."""
+        while self.steps and now >= self.steps[0].start + STEP * STEPS:
+            self.steps.popleft()
+        total = _Counts()
+        for step in self.steps:
+            total.requests += step.requests
+            if step.errors:
+                total.errors.update(step.errors)
+                total.regressed.update(step.regressed)
+                total.paths.update(step.paths)
+        return total
+
+    def broken(self, counts: _Counts) -> Counter[str]:
+        """Return how many of some requests failed because of the change, by reason."""
+        # An app that is down needs no earlier traffic as evidence, unless the paths vary like a
+        # scanner's.
+        repeated = 3 * max(counts.paths.values(), default=0) >= counts.paths.total() > 0
+        found: Counter[str] = Counter()
+        for reason, errors in counts.errors.items():
+            share = errors / max(counts.requests, errors, 1)
+            usual = self.baseline.errors[reason] / max(self.baseline.requests, 1)
+            regressed = counts.regressed[reason]
+            if reason in ROUTING_ERRORS and repeated and share >= OUTAGE_SHARE:
+                regressed = errors
+            # Doubling the usual share, or closing half of its gap to 100%, is more than noise.
+            if share >= min(2 * usual, (1 + usual) / 2):
+                found[reason] = min(regressed, round((share - usual) * counts.requests))
+        return +found
+
+
+class RegressionWatch:
+    """Compares the requests of each changed app with those before the change.
+
+    Args:
+        minute_of: Returns an app's requests in the last minute.
+        tenant_of: Returns an app's tenant.
+    """
+
+    def __init__(
+        self, now: float, minute_of: Callable[[str], AppMinute], tenant_of: Callable[[str], str]
+    ) -> None:
+        self._minute_of = minute_of
+        self._tenant_of = tenant_of
+        self._suspects: dict[str, _Suspect] = {}
+        self._quota = TableQuota(MAX_KEYS)
+        self._sections: dict[str, int] = {}
+        self._older_sections: dict[str, int] = {}
+        self._rotate_at = now + SECTION_SECONDS
+
+    def changed(self, change: AppChange, now: float) -> None:
+        """Start to watch the apps that a change affects."""
+        if change.app_id is not None:
+            self._watch(change.app_id, change, now)
+            return
+        for app_id in self._sections.keys() | self._older_sections.keys():
+            self._watch(app_id, change, now)
+
+    def add(self, traffic: TrafficCounts, base_domains: Sequence[str], now: float) -> None:
+        """Add the requests that have finished since the last call."""
+        if now >= self._rotate_at:
+            self._rotate_at = now + SECTION_SECONDS
+            self._older_sections = self._sections
+            self._sections = {}
+        for app_id, sections in traffic.sections.items():
+            self._sections[app_id] = self._sections.get(app_id, 0) | sections
+        if not self._suspects:
+            return
+        for (app_id, _), host in traffic.hosts.items():
+            if (suspect := self._suspects.get(app_id)) is not None:
+                suspect.step(now).requests += host.requests
+        for (app_id, reason), samples in self._samples(traffic.wrong, base_domains).items():
+            suspect = self._suspects[app_id]
+            errors = traffic.errors.get((app_id, reason), 0)
+            step = suspect.step(now)
+            if reason == Reason.UNKNOWN_HOST:
+                # These requests reached no app, so only their samples are counted.
+                errors = len(samples)
+                step.requests += errors
+            # Counts arrive late, so some of these requests may be older than the change.
+            recent = [sample for sample in samples if sample.started >= suspect.since]
+            served = suspect.sections | self._sections.get(app_id, 0)
+            regressed = sum(
+                bool(served & section_bit(one.method.encode("latin-1"), one.path.encode("latin-1")))
+                for one in recent
+            )
+            step.errors[reason] += errors * len(recent) // len(samples)
+            step.regressed[reason] += errors * regressed // len(samples)
+            if reason in ROUTING_ERRORS:
+                for sample in recent[: max(0, _MAX_PATHS - step.paths.total())]:
+                    step.paths[sample.path] += 1
+
+    def faults(self, now: float, author_of: Callable[[int], str]) -> Iterator[PartFault]:
+        """Yield a fault for each app that a change has broken, and stop watching harmless changes.
+
+        Args:
+            author_of: Returns who made the change with a generation, or "" if that is unknown.
+        """
+        for app_id, suspect in [*self._suspects.items()]:
+            counts = suspect.minute(now)
+            broken = suspect.broken(counts)
+            age = now - suspect.since
+            share = MIN_SHARE if age < WATCH_SECONDS else OUTAGE_SHARE
+            enough = counts.requests >= LEAST
+            if enough and broken.total() >= max(MIN_ERRORS, share * counts.requests):
+                suspect.failed_at = now
+                yield _fault(app_id, suspect, counts, broken, author_of(suspect.change.generation))
+                continue
+            quiet = now - max(suspect.since, suspect.failed_at or suspect.since)
+            if quiet >= (ONSET_SECONDS if enough else WATCH_SECONDS):
+                del self._suspects[app_id]
+                self._quota.remove(suspect.tenant)
+
+    def _watch(self, app_id: str, change: AppChange, now: float) -> None:
+        sections = self._sections.get(app_id, 0) | self._older_sections.get(app_id, 0)
+        suspect = self._suspects.get(app_id)
+        if suspect is None:
+            tenant = self._tenant_of(app_id)
+            if self._quota.available(tenant):
+                self._quota.add(tenant)
+                minute = self._minute_of(app_id)
+                baseline = _Counts(requests=minute.total().requests, errors=Counter(minute.errors))
+                self._suspects[app_id] = _Suspect(change, tenant, baseline, sections, since=now)
+            return
+        earlier = suspect.change
+        counts = suspect.minute(now)
+        failing = suspect.broken(counts).total() >= max(1, MIN_SHARE * counts.requests)
+        if failing or earlier.generation == change.generation:
+            # The earlier change remains the cause, unless this one ends the errors.
+            reasons = earlier.reasons | change.reasons
+            names = earlier.names or change.names
+            suspect.change = AppChange(app_id, earlier.generation, reasons, names)
+            if change.generation not in (earlier.generation, *suspect.later):
+                suspect.later = (*suspect.later, change.generation)[-_MAX_LATER:]
+        else:
+            suspect.change = change
+            suspect.later = ()
+            if counts.requests >= LEAST:
+                suspect.baseline = counts
+        suspect.sections |= sections
+        suspect.since = now
+        suspect.steps.clear()
+
+    def _samples(
+        self, requests: Sequence[WrongRequest], base_domains: Sequence[str]
+    ) -> dict[tuple[str, str], list[WrongRequest]]:
+        """Group the failed requests that a watched change can have caused by app and reason."""
+        former_names = {
+            name: app_id
+            for app_id, suspect in self._suspects.items()
+            for name in suspect.change.names
+        }
+        samples: dict[tuple[str, str], list[WrongRequest]] = {}
+        for request in requests:
+            app_id = request.app_id
+            if request.kind == Reason.UNKNOWN_HOST:
+                label, _, domain = request.hostname.partition(".")
+                app_id = former_names.get(request.hostname, "")
+                if not app_id and domain in base_domains:
+                    app_id = former_names.get(label, "")
+            suspect = self._suspects.get(app_id)
+            if suspect is not None and request.kind in suspect.change.reasons:
+                samples.setdefault((app_id, request.kind), []).append(request)
+        return samples
+
+
+def _fault(
+    app_id: str, suspect: _Suspect, counts: _Counts, broken: Counter[str], author: str
+) -> PartFault:
+    change = suspect.change
+    reason = Reason(broken.most_common(1)[0][0])
+    failed = sum(counts.errors[one] for one in broken)
+    later = ", ".join(map(str, suspect.later))
+    facts = {
+        "app": app_id,
+        "generation": change.generation,
+        "author": f" by {author}" if author else "",
+        "failed": failed,
+        "requests": counts.requests,
+        "status": ANSWERS[reason].status,
+        "reason": reason.value,
+        "later": f"The app was changed again in generation {later}, which may have to be rolled "
+        "back first. "
+        if later
+        else "",
+    }
+    subject = Subject(SubjectKind.APP, app_id)
+    return PartFault(ProblemId.CHANGE_FAILING, facts, subject, requests=failed)

@@ -1,0 +1,360 @@
+"""Finds slow and failing apps, and clients over their limit, from counts by app and host (17.8).
+
+The counts of the last minute are kept in steps of ten seconds, the durations of the hour before as
+one sum.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+from smartgw.base.errors import Reason
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, add_up, median_ms
+from smartgw.control.health.traffic_history import TrafficHistory
+
+STEP: Final = 10.0
+STEPS: Final = 6
+LEAST: Final = 20
+"""Requests in a minute below which nothing is said about the speed and errors of an app."""
+SLOWER: Final = 3.0
+"""Slow is a median of so many times the usual one, and ..."""
+SLOWER_BY: Final = 250.0
+"""... so many milliseconds above it."""
+FAILING: Final = 0.05
+MIN_PLUGIN_FAILURES: Final = 3
+"""Failures in a minute from which a plugin is reported, however little traffic its app has."""
+CONSECUTIVE_FAILURES: Final = 5
+"""Failures of a host after which the load balancer throttles it (3.7)."""
+CALM: Final = 5.0
+"""A client over its limit has stopped if none of its requests was refused for so long."""
+AT_ONCE: Final = 100
+"""Apps that one look judges. The others follow, so that traffic does not wait for a thousand."""
+MAX_CLUSTERS: Final = 100
+"""Clusters to which forwarded requests are reported."""
+_FADING: Final = 1 - STEP / 3600
+"""What a step leaves of the usual durations, so that they are those of about an hour."""
+_PLUGINS: Final = {
+    Reason.PLUGIN_FAILED: (
+        "A Python plugin",
+        "The log of the gateway names the file and its error.",
+    ),
+    Reason.AUTH_UNAVAILABLE: (
+        "The login service",
+        "Check the service that forward_auth names. The gateway's log has its address and the "
+        "cause.",
+    ),
+}
+"""What has failed, and the next step, by the reason of the error."""
+CauseOf = Callable[[str, str], str]
+
+
+@dataclass(slots=True)
+class AppMinute:
+    """The requests of an app in the last minute, by host, refused client and reason of an error.
+
+    `refused_at`: when one was last refused. `unanswered`: requests without a response, by host.
+    """
+
+    hosts: dict[str, HostCounts] = field(default_factory=dict)
+    refused: dict[str, int] = field(default_factory=dict)
+    errors: dict[str, int] = field(default_factory=dict)
+    unanswered: dict[str, int] = field(default_factory=dict)
+    refused_at: float = 0.0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is counted."""
+        return not (self.hosts or self.refused or self.errors or self.unanswered)
+
+    def total(self, *, everywhere: bool = True) -> HostCounts:
+        """Return the sum of all hosts.
+
+        Without `everywhere`, the failures and durations are those of this cluster only.
+        """
+        total = HostCounts()
+        for host_id, host in self.hosts.items():
+            if host_id or everywhere:
+                total.add(host)
+            else:
+                total.add_requests(host)
+        return total
+
+
+class TrafficWatch:
+    """Follows the counts of all processes. Times are monotonic.
+
+    `history` has the steps before the present one.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.history = TrafficHistory()
+        self._total = self._told = (0, 0)
+        self._ended: deque[tuple[TrafficCounts, int, int]] = deque(maxlen=STEPS)
+        self._steps: deque[TrafficCounts] = deque((TrafficCounts(),))
+        self._next = now + STEP
+        self._minute: dict[str, AppMinute] = {}
+        self._usual: dict[str, dict[int, float]] = {}
+        self._due: dict[str, None] = {}
+        self._found: dict[str, list[PartFault]] = {}
+
+    @property
+    def ended(self) -> float:
+        """The end of the last step in `history`."""
+        return self._next - STEP
+
+    def add(self, counts: TrafficCounts, now: float, total: tuple[int, int] = (0, 0)) -> None:
+        """Add the counts of a process since its last report.
+
+        `total`: the requests of the gateway since its start, and those that were answered 5xx.
+        """
+        self._total = total
+        added = self._steps[-1].add(counts)
+        self._apply(added, 1)
+        for app_id, _ in added.refused:
+            self._minute[app_id].refused_at = now
+
+    def faults(
+        self,
+        now: float,
+        limit_of: Callable[[str], int],
+        suspended: Callable[[str], bool],
+        cause_of: CauseOf = lambda kind, app_id: "",
+    ) -> Iterator[PartFault]:
+        """Yield the faults of apps and clients.
+
+        Args:
+            limit_of: returns the rate limit of an app.
+            suspended: returns whether an app is suspended now.
+            cause_of: returns the latest cause of an error, by reason and app id.
+        """
+        while now >= self._next:
+            self._next += STEP
+            passed = self._total[0] - self._told[0], self._total[1] - self._told[1]
+            self._ended.append((self._steps[-1], *passed))
+            self._told = self._total
+            self._steps.append(TrafficCounts())
+            if len(self._steps) > STEPS:
+                self._pass(self._steps.popleft())
+        self._due.update(dict.fromkeys(self._found))
+        for app_id in [*self._due][:AT_ONCE]:
+            del self._due[app_id]
+            self._found.pop(app_id, None)
+            if (app := self._minute.get(app_id)) is None:
+                continue
+            refused = app.errors.get(Reason.APP_SUSPENDED, 0)
+            faults = [*self._judge(app_id, app, now, limit_of, cause_of)]
+            if refused and suspended(app_id):
+                facts = {"app": app_id, "refused": refused}
+                subject = Subject(SubjectKind.APP, app_id)
+                faults.append(PartFault(ProblemId.APP_SUSPENDED, facts, subject, requests=refused))
+            if faults:
+                self._found[app_id] = faults
+        yield from chain.from_iterable(self._found.values())
+
+    def remember(self) -> Iterator[None]:
+        """Add the steps that have ended to the history, and yield after each slice."""
+        while self._ended:
+            yield from self.history.add(*self._ended.popleft())
+
+    def minute(self, app_id: str) -> AppMinute:
+        """Return the requests of an app in the last minute."""
+        return self._minute.get(app_id) or AppMinute()
+
+    def missed(self) -> set[str]:
+        """Return the apps with a request of the last minute that found no host."""
+        errors = (key for step in self._steps for key in step.errors)
+        return {app_id for app_id, reason in errors if reason == Reason.NO_UPSTREAM}
+
+    def forwards(self) -> Mapping[str, int]:
+        """Return the requests of the last minute that other clusters answered, by cluster."""
+        total: Counter[str] = Counter()
+        for step in self._steps:
+            total.update(step.forwards)
+        return dict(total.most_common(MAX_CLUSTERS))
+
+    def _apply(self, counts: TrafficCounts, sign: int) -> None:
+        for (app_id, host_id), host in counts.hosts.items():
+            app = self._minute.setdefault(app_id, AppMinute())
+            app.hosts.setdefault(host_id, HostCounts()).add(host, sign)
+            if not app.hosts[host_id].requests:
+                del app.hosts[host_id]
+        for (app_id, client), count in counts.refused.items():
+            add_up(self._minute.setdefault(app_id, AppMinute()).refused, client, sign * count)
+        for (app_id, reason), count in counts.errors.items():
+            add_up(self._minute.setdefault(app_id, AppMinute()).errors, reason, sign * count)
+        for (app_id, host_id), count in counts.unanswered.items():
+            add_up(self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count)
+        for app_id, _ in chain(counts.hosts, counts.refused, counts.errors, counts.unanswered):
+            self._due[app_id] = None
+            left = self._minute.get(app_id)
+            if left is not None and left.is_empty:
+                del self._minute[app_id]
+
+    def _pass(self, step: TrafficCounts) -> None:
+        """Move a step from the last minute to the hour before."""
+        self._apply(step, -1)
+        for app_id, times in list(self._usual.items()):
+            self._usual[app_id] = {bucket: count * _FADING for bucket, count in times.items()}
+            if sum(times.values()) < 1:
+                del self._usual[app_id]
+        for (app_id, host_id), host in step.hosts.items():
+            if host_id:
+                usual = self._usual.setdefault(app_id, {})
+                for bucket, count in host.times.items():
+                    usual[bucket] = usual.get(bucket, 0) + count
+
+    # ---- one app ----
+
+    def _judge(
+        self,
+        app_id: str,
+        app: AppMinute,
+        now: float,
+        limit_of: Callable[[str], int],
+        cause_of: CauseOf,
+    ) -> Iterator[PartFault]:
+        # The gateways of the other cluster judge its hosts.
+        total = app.total(everywhere=False)
+        if app.refused and now - app.refused_at < CALM:
+            yield _limited(app_id, app.refused, total.requests, limit_of(app_id))
+        yield from _plugins(app_id, app.errors, total.requests, cause_of)
+        yield from self._failing_hosts(app_id, app)
+        if total.requests >= LEAST:
+            if total.failed >= FAILING * total.requests:
+                yield _failing(app_id, app, total)
+            usual = self._usual.get(app_id, {})
+            if sum(usual.values()) >= LEAST:
+                yield from _slow(app_id, app, total, median_ms(usual))
+
+    def _failing_hosts(self, app_id: str, app: AppMinute) -> Iterator[PartFault]:
+        """Yield a fault for each host whose latest requests have all failed.
+
+        The load balancer sends such a host so few requests that the app's error rate stays low.
+        """
+        with_errors = {host_id for host_id, host in app.hosts.items() if host_id and host.failed}
+        working = {host_id for host_id, host in app.hosts.items() if host_id and _successes(host)}
+        for host_id in sorted(with_errors | app.unanswered.keys()):
+            errors, unanswered = self._failure_streak(app_id, host_id)
+            throttled = len(working) > (host_id in working)
+            # The errors of an app's only host are those of the app, which `app_failing` reports.
+            if (errors + unanswered if throttled else unanswered) >= CONSECUTIVE_FAILURES:
+                yield _failing_host(app_id, host_id, errors, unanswered, throttled=throttled)
+
+    def _failure_streak(self, app_id: str, host_id: str) -> tuple[int, int]:
+        """Return a host's 5xx and missing responses since the last step with a success."""
+        key = app_id, host_id
+        errors = 0
+        unanswered = 0
+        for step in reversed(self._steps):
+            if (host := step.hosts.get(key)) is not None:
+                if _successes(host):
+                    break
+                errors += host.failed
+            unanswered += step.unanswered.get(key, 0)
+        return errors, unanswered
+
+
+def _successes(host: HostCounts) -> int:
+    return sum(host.statuses[1:5])
+
+
+def _failing_host(
+    app_id: str, host_id: str, errors: int, unanswered: int, *, throttled: bool
+) -> PartFault:
+    kinds = (("a 5xx status", errors), ("no response", unanswered))
+    fix = f"Check the app on {host_id}."
+    effect = "Clients get errors or wait in vain."
+    if throttled:
+        fix += f" To take the host out now: smartgw drain --host {host_id}"
+        effect = "The host is throttled until it succeeds again. The requests that it gets fail."
+    facts = {
+        "host": host_id,
+        "app": app_id,
+        "failed": errors + unanswered,
+        "what": " or ".join(kind for kind, count in kinds if count),
+        "effect": effect,
+        "next": fix,
+    }
+    subject = Subject(SubjectKind.HOST, host_id)
+    return PartFault(ProblemId.HOST_FAILING, facts, subject, requests=errors + unanswered)
+
+
+def _is_slow(host: HostCounts, usual: float) -> bool:
+    now = median_ms(host.times)
+    return host.requests >= LEAST and now >= SLOWER * usual and now >= usual + SLOWER_BY
+
+
+def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Iterator[PartFault]:
+    """Yield a fault if the app or one of its hosts is slow."""
+    slow = [host_id for host_id, host in app.hosts.items() if host_id and _is_slow(host, usual)]
+    if not slow and not _is_slow(total, usual):
+        return
+    worst = max(slow, key=lambda host_id: median_ms(app.hosts[host_id].times), default="")
+    one_of_many = len(slow) == 1 < len(app.hosts.keys() - {""})
+    counts = app.hosts[worst] if one_of_many else total
+    facts = {
+        "app": app_id,
+        "now": _duration(median_ms(counts.times)),
+        "usual": _duration(usual),
+        "where": f". Only {worst} is slow" if one_of_many else "",
+        "next": f"Take it out, then look at its machine: smartgw drain --host {worst}"
+        if one_of_many
+        else "Look at what the app waits for, such as its database.",
+    }
+    subject = Subject(SubjectKind.APP, app_id)
+    # If its other hosts are as fast as usual, it is not the gateway.
+    yield PartFault(ProblemId.APP_SLOW, facts, subject, requests=counts.requests, alone=one_of_many)
+
+
+def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int) -> PartFault:
+    refused = sum(clients.values())
+    client = max(clients, key=clients.__getitem__)
+    share = round(100 * clients[client] / refused)
+    facts = {
+        "app": app_id,
+        "refused": refused,
+        "requests": requests,
+        "client": client,
+        "share": share,
+        "limit": f" (its limit: {limit} a minute)",
+    }
+    # One client is its own trouble. Many may be everybody behind a proxy that is not trusted.
+    severity = Severity.INFO if share >= 50 else Severity.WARNING
+    subject = Subject(SubjectKind.APP, app_id)
+    return PartFault(ProblemId.CLIENTS_LIMITED, facts, subject, severity, refused)
+
+
+def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
+    failing = [host_id for host_id, host in app.hosts.items() if host_id and host.failed]
+    one_of_many = len(failing) == 1 < len(app.hosts.keys() - {""})
+    facts = {
+        "app": app_id,
+        "failed": total.failed,
+        "requests": total.requests,
+        "where": f", all from {failing[0]}" if one_of_many else "",
+    }
+    subject = Subject(SubjectKind.APP, app_id)
+    return PartFault(ProblemId.APP_FAILING, facts, subject, requests=total.failed)
+
+
+def _plugins(
+    app_id: str, errors: Mapping[str, int], requests: int, cause_of: CauseOf
+) -> Iterator[PartFault]:
+    """Yield a fault if a plugin fails for many requests of an app."""
+    for reason, (what, step) in _PLUGINS.items():
+        failed = errors.get(reason, 0)
+        if failed >= FAILING * requests and (requests >= LEAST or failed >= MIN_PLUGIN_FAILURES):
+            cause = cause_of(reason, app_id)
+            advice = f"Last cause: {cause}. {step}" if cause else step
+            facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}
+            subject = Subject(SubjectKind.APP, app_id)
+            yield PartFault(
+                ProblemId.PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed
+            )
+
+
+def _duration(ms: float) -> str:
+    return f"{ms / 1000:.1f} s" if ms >= 1000 else f"{ms:.0f} ms"

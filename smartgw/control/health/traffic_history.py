@@ -1,0 +1,171 @@
+"""Keeps the traffic of the last 15 minutes by app and host, and that of an hour for the gateway
+(contract 17.12).
+
+Each step of ten seconds has four numbers for a row, so 2,000 rows take 3 MB. A step is added in
+slices, so that requests do not wait for it.
+"""
+
+import heapq
+from array import array
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, quantile_ms
+
+STEPS: Final = 90
+STEPS_OF_GATEWAY: Final = 360
+MAX_ROWS: Final = 2000
+SLICE: Final = 50
+"""Rows that are changed at once."""
+_CELLS: Final = ("requests", "failed", "median_ms", "p95_ms")
+_WHOLE: Final = ""
+"""The app id of what concerns the whole gateway."""
+
+RowKey = tuple[str, str | None]
+"""App id and host id; None for all hosts. For errors, app id and reason."""
+
+
+def is_failure(reason: str) -> bool:
+    """Return whether a response of the gateway counts as a failed request of its app."""
+    return reason not in (Reason.RATE_LIMITED, Reason.HTTPS_REQUIRED)
+
+
+class RecentRows:
+    """Rows of `width` numbers for each of the last steps, the first one a count.
+
+    The rows with the lowest counts make room.
+    """
+
+    def __init__(self, steps: int, width: int, most: int) -> None:
+        self._steps = steps
+        self._width = width
+        self._most = most
+        self._rows: dict[RowKey, array[float]] = {}
+        self._sums: dict[RowKey, float] = {}
+        self._known = 0
+
+    def add(self, step: Mapping[RowKey, Sequence[float]]) -> Iterator[None]:
+        """Add a step, and yield after each slice. A row without any count is forgotten."""
+        self._known = min(self._known + 1, self._steps)
+        nothing = (0.0,) * self._width
+        for number, key in enumerate([*self._rows.keys() | step.keys()], 1):
+            row = self._rows.get(key) or self._rows.setdefault(key, self._empty())
+            numbers = step.get(key, nothing)
+            self._sums[key] = self._sums.get(key, 0) + numbers[0] - row[0]
+            if self._sums[key]:
+                del row[: self._width]
+                row.extend(numbers)
+            else:
+                self._drop(key)
+            if number % SLICE == 0:
+                yield
+        if (above := len(self._rows) - self._most) > 0:
+            for key in heapq.nsmallest(above, self._sums, key=self._sums.__getitem__):
+                self._drop(key)
+
+    def columns(self, key: RowKey) -> list[list[float]]:
+        """Return the numbers of a row by column, the oldest first; all are 0 for an unknown one."""
+        row = self._rows.get(key) or self._empty()
+        first = self._width * (self._steps - self._known)
+        return [
+            [round(value, 1) for value in row[first + n :: self._width]] for n in range(self._width)
+        ]
+
+    def sums(self, column: int, steps: int) -> Iterator[tuple[RowKey, int]]:
+        """Yield for each row the sum of a column over the last steps."""
+        for key, row in self._rows.items():
+            yield key, int(sum(row[column - steps * self._width :: self._width]))
+
+    def names(self, app_id: str) -> list[str]:
+        """Return the hosts or reasons of an app."""
+        return sorted(name for app, name in self._rows if app == app_id and name is not None)
+
+    def _empty(self) -> "array[float]":
+        return array("f", bytes(4 * self._width * self._steps))
+
+    def _drop(self, key: RowKey) -> None:
+        del self._rows[key], self._sums[key]
+
+
+class TrafficHistory:
+    """Takes the counts of each step."""
+
+    def __init__(self) -> None:
+        self._apps = RecentRows(STEPS, len(_CELLS), MAX_ROWS)
+        self._errors = RecentRows(STEPS, 1, MAX_ROWS)
+        self._gateway = RecentRows(STEPS_OF_GATEWAY, len(_CELLS), 1)
+        self._gateway_errors = RecentRows(STEPS_OF_GATEWAY, 1, len(Reason))
+
+    def add(self, step: TrafficCounts, requests: int, failed: int) -> Iterator[None]:
+        """Add a step, and yield after each slice.
+
+        `requests` and `failed` are those of the whole gateway, 5xx being failed. The 4xx errors
+        that count as failed for an app are added to `failed`.
+        """
+        apps: dict[str, HostCounts] = {}
+        whole = HostCounts()
+        rows: dict[RowKey, Sequence[float]] = {}
+        for number, ((app_id, host_id), counts) in enumerate(step.hosts.items(), 1):
+            rows[app_id, host_id] = _cells(counts)
+            apps.setdefault(app_id, HostCounts()).add(counts)
+            whole.add(counts)
+            if number % SLICE == 0:
+                yield
+        errors: dict[RowKey, Sequence[float]] = {}
+        reasons: dict[RowKey, Sequence[float]] = {}
+        for (app_id, reason), count in step.errors.items():
+            errors[app_id, reason] = (count,)
+            reasons[_WHOLE, reason] = (reasons.get((_WHOLE, reason), (0,))[0] + count,)
+            if app_id in apps and is_failure(reason):
+                apps[app_id].failed += count
+                if ANSWERS[Reason(reason)].status < 500:
+                    failed += count
+        for number, (app_id, counts) in enumerate(apps.items(), 1):
+            rows[app_id, None] = _cells(counts)
+            if number % SLICE == 0:
+                yield
+        whole.requests, whole.failed = requests, failed
+        yield from self._apps.add(rows)
+        yield from self._errors.add(errors)
+        yield from self._gateway.add({(_WHOLE, None): _cells(whole)})
+        yield from self._gateway_errors.add(reasons)
+
+    def of(self, app_id: str, host_id: str | None = None) -> dict[str, Any]:
+        """Return the steps of an app, or those at one of its hosts, the oldest first."""
+        return _shown(self._apps, self._errors, (app_id, host_id))
+
+    def wrong(
+        self, apps: Collection[str] | None, steps: int, also: Collection[Reason]
+    ) -> tuple[int, int]:
+        """Return the requests of the last steps, and how many ended with 5xx or one of `also`.
+
+        `apps` None stands for all apps.
+        """
+
+        def of(rows: RecentRows, column: int) -> Iterator[tuple[str | None, int]]:
+            sums = rows.sums(column, steps)
+            return ((name, count) for (app, name), count in sums if apps is None or app in apps)
+
+        ours = {*also, *(reason for reason, answer in ANSWERS.items() if answer.status >= 500)}
+        requests = sum(count for host, count in of(self._apps, 0) if host is None)
+        failed = sum(count for host, count in of(self._apps, 1) if host is not None)
+        return requests, failed + sum(count for why, count in of(self._errors, 0) if why in ours)
+
+    def of_gateway(self) -> dict[str, Any]:
+        """Return the steps of the gateway, the oldest first."""
+        return _shown(self._gateway, self._gateway_errors, (_WHOLE, None))
+
+
+def _cells(counts: HostCounts) -> tuple[float, ...]:
+    times = counts.times
+    return counts.requests, counts.failed, quantile_ms(times, 0.5), quantile_ms(times, 0.95)
+
+
+def _shown(rows: RecentRows, errors: RecentRows, key: RowKey) -> dict[str, Any]:
+    app_id, host_id = key
+    reasons = errors.names(app_id) if host_id is None else ()
+    return {
+        **dict(zip(_CELLS, rows.columns(key), strict=True)),
+        "errors": {reason: errors.columns((app_id, reason))[0] for reason in reasons},
+    }

@@ -1,0 +1,146 @@
+"""Reads from reports which gateways have taken a change, and which could not (contract 16.4)."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final
+
+from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.telemetry.problem import ProblemId
+from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
+from smartgw.features.tenants.ownership import tenants_of
+from smartgw.state.buckets import BucketKind
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.kinds import form_of, kind_of, subject_of
+
+FIRST_FORMS: Final[Mapping[str, int]] = dict.fromkeys(
+    ("apps", "enrolments", "zones", "zoneparts", "domains", "probers"), 1
+)
+"""What each version of the gateway reads, also one whose reports do not tell."""
+
+Reports = Iterable[tuple[GatewayReport, bool]]
+"""The last report of each gateway of a state, and whether it is up to date."""
+
+
+@dataclass(slots=True)
+class GatewayAnswers:
+    """What the gateways say of one generation. Each is named `cluster/gateway`.
+
+    Attributes:
+        final: no more answers are expected, because the silent ones have long stopped reporting.
+    """
+
+    acked: list[str] = field(default_factory=list)
+    refused: dict[str, ReportedRefusal] = field(default_factory=dict)
+    silent: list[str] = field(default_factory=list)
+    final: bool = True
+
+    def for_tenant(self, own: Collection[str], others: Collection[str]) -> "GatewayAnswers":
+        """Return the answers as a tenant may see them.
+
+        The platform's gateways are numbered instead of named. Details of refusals are removed,
+        because they name apps.
+
+        Args:
+            own: The tenant's remote gateways, which keep their names.
+            others: The remote gateways of other tenants, which are omitted.
+        """
+        numbers = count(1)
+        shown = {
+            name: name if name in own else f"platform/{next(numbers)}"
+            for name in (*self.acked, *self.refused, *self.silent)
+            if name not in others
+        }
+        return GatewayAnswers(
+            [shown[name] for name in self.acked if name in shown],
+            {
+                shown[name]: refusal.model_copy(update={"detail": ""})
+                for name, refusal in self.refused.items()
+                if name in shown
+            },
+            [shown[name] for name in self.silent if name in shown],
+        )
+
+    def members(self) -> dict[str, object]:
+        """Return the answers as JSON values."""
+        refused = [
+            {"gateway": name, "reason": refusal.reason, "detail": refusal.detail}
+            for name, refusal in self.refused.items()
+        ]
+        return {"acked": self.acked, "refused": refused, "silent": self.silent}
+
+
+def answers_to(
+    generation: int, lift: int, reports: Reports, earlier: Collection[int] = ()
+) -> GatewayAnswers:
+    """Return the answers so far. `lift` is that of the state.
+
+    A refusal of one of the `earlier` generations counts too.
+    """
+    answers = GatewayAnswers()
+    for report, current in sorted(reports, key=lambda pair: pair[0].name):
+        state, answered = report.state, report.answered(lift)
+        if answered is None or answered < generation:
+            answers.silent.append(report.name)
+            answers.final = answers.final and not current
+        elif state is not None and (refusal := state.refusal(generation, *earlier)) is not None:
+            answers.refused[report.name] = refusal
+        else:
+            answers.acked.append(report.name)
+    return answers
+
+
+def check_readable(desired: Desired, change: StateChange, reports: Reports) -> None:
+    """Raise ChangeRefused if a gateway that reports is too old to read a record of a change.
+
+    A record that it cannot read already may change, so that a key can always be revoked. A
+    tenant may run a remote gateway, so its report holds up only the writes of tenants.
+    """
+    needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
+    for key, record in change.items():
+        if record is not None:
+            before, kind, form = desired.record(key), kind_of(key), form_of(record)
+            if form > max(FIRST_FORMS.get(kind, 0), 0 if before is None else form_of(before)):
+                needed.setdefault((kind, form, tenants_of(desired, record)), key)
+    reporting = [report for report, current in reports if current] if needed else []
+    author = authorship()
+    rights = UNBOUNDED if author is None else author.rights
+    if rights.sees(None):
+        reporting = [report for report in reporting if not report.tenants]
+    for (kind, form, tenants), key in needed.items():
+        # A gateway apart can hold up its own tenants only.
+        getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})
+        too_old = [one for one in getting if (one.reads or {}).get(kind, 0) < form]
+        older = sorted({one.name if _may_name(rights, one) else "a gateway" for one in too_old})
+        if older:
+            message = (
+                f"the version of {', '.join(older[:10])} is too old to read this "
+                f"({subject_of(key)}); upgrade or stop it first"
+            )
+            raise ChangeRefused("older_gateway", message, {"gateways": older})
+
+
+def check_not_lost(desired: Desired, change: StateChange, reports: Reports, bucket: str) -> None:
+    """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
+
+    A gateway that starts without a copy takes a lost bucket for a new installation. Its first
+    write would make the other gateways adopt that bucket and drop their copies.
+    """
+    is_data = BucketKind.STATE.is_data
+    if any(map(is_data, desired.records)) or not any(map(is_data, change)):
+        return
+    # A tenant may run a remote gateway, so its report must not block writes.
+    trusted = (report for report, current in reports if current and not report.tenants)
+    for problem in (problem for report in trusted for problem in report.problems):
+        if problem.id == ProblemId.BUCKET_LOST and problem.name == bucket and problem.ended is None:
+            message = (
+                "the shared state was lost, and a write now would discard the copies that other "
+                "gateways still serve; an operator must run smartgw restore first"
+            )
+            raise ChangeRefused("bucket_lost", message)
+
+
+def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
+    """A tenant may know the names of its own remote gateways only."""
+    return all(map(rights.sees, report.tenants or (None,)))

@@ -1,0 +1,1 @@
+"""Supervises the worker processes, and hands over to a new gateway process."""

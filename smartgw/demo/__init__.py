@@ -1,1 +1,0 @@
-"""The demo: clusters on this machine, with hosts that run a small app."""

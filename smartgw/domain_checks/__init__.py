@@ -1,1 +1,0 @@
-"""Checks the proofs of custom domains in the DNS and on web servers."""

@@ -1,0 +1,1 @@
+"""API operations for apps and their rules."""

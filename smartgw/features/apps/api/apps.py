@@ -1,0 +1,444 @@
+"""The API's operations on apps and enrolments (contract 10.1, 1.4, 3.3, 3.4, 3.9)."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import Records, etag_of, updated_at
+from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
+from smartgw.control.api.rights import tenant_named
+from smartgw.features.apps.rule_records import rules_key, rules_part_key
+from smartgw.features.hosts.token_records import token_key
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.routing.access_policy import read_terms, write_terms
+from smartgw.routing.policy import write_sticky
+from smartgw.state.desired import Desired, StateChange, Stored
+from smartgw.state.interface import DurableState
+from smartgw.state.kinds import App, RecordKind, app_key, enrolment_key, register
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.ids import check_app_id, check_id
+
+_LAST_MOMENT = 253_402_300_799.0
+"""The last second of the year 9999, in Unix seconds."""
+_AWAY = ResponseSpec(
+    503, "The state is not known, or the change cannot be stored now.", models.Error
+)
+_TAKEN = ResponseSpec(409, "A name is another app's, or others changed it at once.", models.Error)
+_CLASH = ResponseSpec(409, "Others changed it at once.", models.Error)
+_GONE = ResponseSpec(204, "It is deleted.")
+
+LIST_APPS = Operation(
+    "list_apps",
+    "GET",
+    "/api/v3/apps",
+    "Registered apps",
+    "By id. Apps that hosts announce and nobody registered are not among them.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of apps.", models.Apps), _AWAY),
+    query=models.AppsPage,
+    about=About.TENANTS,
+)
+READ_APP = Operation(
+    "read_app",
+    "GET",
+    "/api/v3/apps/{app_id}",
+    "One registered app",
+    "As it is in force at this gateway; Age says for how long that may be out of date.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(200, "The app.", models.AppResource), _AWAY),
+    versioned=True,
+)
+PUT_APP = Operation(
+    "put_app",
+    "PUT",
+    "/api/v3/apps/{app_id}",
+    "Register an app, or replace what was decided about it",
+    "The whole is replaced: what is left out has its default. Safe to repeat. In force at every "
+    "gateway within two seconds.",
+    "apps",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Replaced, or the same as before.", models.AppResource),
+        ResponseSpec(201, "Registered.", models.AppResource),
+        _TAKEN,
+        _AWAY,
+    ),
+    body=models.AppWrite,
+    versioned=True,
+    about=About.TENANTS,
+)
+DELETE_APP = Operation(
+    "delete_app",
+    "DELETE",
+    "/api/v3/apps/{app_id}",
+    "Forget what was decided about an app",
+    "Its names are free again. An app that hosts still announce is then served as an unregistered "
+    "one, where the settings allow it: retire it first.",
+    "apps",
+    Access.SERVICE,
+    (
+        _GONE,
+        ResponseSpec(409, "It would be open then, or others changed it at once.", models.Error),
+        _AWAY,
+    ),
+    versioned=True,
+)
+LIST_ENROLMENTS = Operation(
+    "list_enrolments",
+    "GET",
+    "/api/v3/enrolments",
+    "Enrolments",
+    "Those made here, of every cluster; entries of enrolment files are not among them.",
+    "enrolments",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of enrolments.", models.Enrolments), _AWAY),
+    query=models.EnrolmentsPage,
+)
+READ_ENROLMENT = Operation(
+    "read_enrolment",
+    "GET",
+    "/api/v3/enrolments/{cluster}/{host_id}",
+    "One enrolment",
+    "As it is in force at this gateway.",
+    "enrolments",
+    Access.SERVICE,
+    (ResponseSpec(200, "The enrolment.", models.EnrolmentResource), _AWAY),
+    versioned=True,
+)
+PUT_ENROLMENT = Operation(
+    "put_enrolment",
+    "PUT",
+    "/api/v3/enrolments/{cluster}/{host_id}",
+    "Trust a host with a key and apps, or replace that",
+    "In force at every gateway of its cluster within two seconds. Safe to repeat.",
+    "enrolments",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Replaced, or the same as before.", models.EnrolmentResource),
+        ResponseSpec(201, "Enrolled.", models.EnrolmentResource),
+        _CLASH,
+        _AWAY,
+    ),
+    body=models.EnrolmentWrite,
+    versioned=True,
+)
+DELETE_ENROLMENT = Operation(
+    "delete_enrolment",
+    "DELETE",
+    "/api/v3/enrolments/{cluster}/{host_id}",
+    "Trust a host no more",
+    "Its traffic and its connections end within two seconds.",
+    "enrolments",
+    Access.SERVICE,
+    (_GONE, _CLASH, _AWAY),
+    versioned=True,
+)
+
+LIST_TOKENS = Operation(
+    "list_enrolment_tokens",
+    "GET",
+    "/api/v3/enrolment-tokens",
+    "Enrolment tokens",
+    "Of every cluster, with the hosts that each has enrolled.",
+    "enrolments",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of tokens.", models.Tokens), _AWAY),
+    query=models.Page,
+)
+PUT_TOKEN = Operation(
+    "put_enrolment_token",
+    "PUT",
+    "/api/v3/enrolment-tokens/{cluster}/{token_id}",
+    "Let hosts enrol themselves by a secret",
+    "Hosts that dial a gateway of the cluster show it once. Safe to repeat; a token never changes.",
+    "enrolments",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "It was there already.", models.TokenResource),
+        ResponseSpec(201, "Created.", models.TokenResource),
+        ResponseSpec(409, "There is another token with this id.", models.Error),
+        _AWAY,
+    ),
+    body=models.TokenWrite,
+    versioned=True,
+)
+DELETE_TOKEN = Operation(
+    "delete_enrolment_token",
+    "DELETE",
+    "/api/v3/enrolment-tokens/{cluster}/{token_id}",
+    "Take a token back, and what it has enrolled",
+    "The traffic and the connections of these hosts end within two seconds.",
+    "enrolments",
+    Access.SERVICE,
+    (_GONE, _CLASH, _AWAY),
+    versioned=True,
+)
+
+
+class Control:
+    """The operations are in `bounds`.
+
+    Args:
+        durable: returns the store, or None without one.
+        base_domains: returns the domains below which apps have their labels.
+        before_deletion: called with the id of an app before it is deleted. It may refuse.
+        dialled: returns the URL at which hosts dial a cluster, if known, and the keys to pin there.
+    """
+
+    def __init__(
+        self,
+        durable: Callable[[], DurableState | None],
+        audit: Audit,
+        base_domains: Callable[[], tuple[str, ...]],
+        before_deletion: Callable[[str], Awaitable[None]],
+        dialled: Callable[[str], tuple[str | None, tuple[str, ...]]],
+    ) -> None:
+        self._base_domains = base_domains
+        self._before_deletion = before_deletion
+        self._apps = Records(durable, audit, RecordKind.APPS, "app", self._app_json)
+        self._enrolments = Records(
+            durable, audit, RecordKind.ENROLMENTS, "enrolment", _enrolment_json
+        )
+        self._tokens = Records(
+            durable, audit, RecordKind.TOKENS, "enrolment_token", self._token_json
+        )
+        self._dialled = dialled
+        self._durable = durable
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_APPS, self._list_apps),
+            (READ_APP, self._read_app),
+            (PUT_APP, self._put_app),
+            (DELETE_APP, self._delete_app),
+            (LIST_ENROLMENTS, self._list_enrolments),
+            (READ_ENROLMENT, self._read_enrolment),
+            (PUT_ENROLMENT, self._put_enrolment),
+            (DELETE_ENROLMENT, self._delete_enrolment),
+            (LIST_TOKENS, self._list_tokens),
+            (PUT_TOKEN, self._put_token),
+            (DELETE_TOKEN, self._delete_token),
+        )
+
+    # ---- apps ----
+
+    async def _list_apps(self, call: Call) -> Reply:
+        page: models.AppsPage = call.query
+        state = page.state
+        return await self._apps.page(
+            call,
+            "apps",
+            lambda record: state is None or (isinstance(record, App) and record.state == state),
+        )
+
+    async def _read_app(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        return self._apps.read(call, app_key(app_id), app_id)
+
+    async def _put_app(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        wanted: models.AppWrite = call.body
+        app = app_of(app_id, wanted)
+
+        def place(name: str) -> str:
+            names = wanted.hostnames
+            return f"/hostnames/{names.index(name)}" if name in names else "/label"
+
+        app = replace(app, tenant=tenant_named(call.service.rights, app.tenant))
+        return await self._apps.put(call, app, {"app_id": app_id}, place)
+
+    async def _delete_app(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        before_it, along = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
+        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it, along)
+
+    def _app_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
+        app = stored.record
+        assert isinstance(app, App)
+        label, hostnames = desired.names(app)
+        below = () if label is None else (f"{label}.{base}" for base in self._base_domains())
+        return {
+            "app_id": app.app_id,
+            "label": app.label,
+            "hostnames": list(app.hostnames),
+            "state": app.state.value,
+            "origins": list(app.origins),
+            "own_cors": app.own_cors,
+            "limit": app.limit,
+            "labels": dict(app.labels),
+            "deadlines": {"head": app.head, "gap": app.gap},
+            "sticky": write_sticky(app.sticky),
+            "plain_http": app.plain_http,
+            "tenant": app.tenant,
+            **write_terms(app.terms),
+            "internal": desired.is_internal(app.app_id),
+            "served": [*below, *hostnames],
+            "etag": etag_of(stored),
+            "updated_at": updated_at(stored),
+        }
+
+    # ---- enrolments ----
+
+    async def _list_enrolments(self, call: Call) -> Reply:
+        page: models.EnrolmentsPage = call.query
+        cluster = page.cluster
+        return await self._enrolments.page(
+            call,
+            "enrolments",
+            lambda record: (
+                cluster is None or (isinstance(record, Enrolment) and record.cluster == cluster)
+            ),
+        )
+
+    async def _read_enrolment(self, call: Call) -> Reply:
+        cluster, host_id = _host(call)
+        return self._enrolments.read(call, enrolment_key(cluster, host_id), host_id)
+
+    async def _put_enrolment(self, call: Call) -> Reply:
+        cluster, host_id = _host(call)
+        enrolment = enrolment_of(cluster, host_id, call.body)
+        subject = {"cluster": cluster, "host_id": host_id}
+        return await self._enrolments.put(call, enrolment, subject)
+
+    async def _delete_enrolment(self, call: Call) -> Reply:
+        cluster, host_id = _host(call)
+        subject = {"host_id": host_id, "cluster": cluster}
+        return await self._enrolments.delete(call, enrolment_key(cluster, host_id), subject)
+
+    # ---- enrolment tokens ----
+
+    async def _list_tokens(self, call: Call) -> Reply:
+        return await self._tokens.page(call, "tokens")
+
+    async def _put_token(self, call: Call) -> Reply:
+        cluster, token_id = _token(call)
+        wanted: models.TokenWrite = call.body
+        token = EnrolmentToken(
+            token_id,
+            wanted.digest,
+            tuple(wanted.apps),
+            wanted.uses,
+            models.unix_of(wanted.expires),
+            wanted.prefix,
+            cluster,
+            ephemeral=wanted.ephemeral,
+        )
+        durable = self._durable()
+        found = durable and durable.desired.records.get(token_key(cluster, token_id))
+        if isinstance(found, Stored) and isinstance(found.record, EnrolmentToken):
+            # What it has enrolled stays.
+            if replace(found.record, hosts=(), ended=0) != token:
+                message = f"there is another enrolment token {token_id}; choose another id"
+                raise ApiError(409, "conflict", message)
+            token = found.record
+        return await self._tokens.put(call, token, {"token_id": token_id, "cluster": cluster})
+
+    async def _delete_token(self, call: Call) -> Reply:
+        cluster, token_id = _token(call)
+        subject = {"token_id": token_id, "cluster": cluster}
+        return await self._tokens.delete(call, token_key(cluster, token_id), subject)
+
+    def _token_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
+        token = stored.record
+        assert isinstance(token, EnrolmentToken)
+        url, pins = self._dialled(token.cluster)
+        return {
+            "token_id": token.token_id,
+            "cluster": token.cluster,
+            "apps": list(token.apps),
+            "uses": token.uses,
+            "expires": rfc3339(min(max(token.expires, 0.0), _LAST_MOMENT)),
+            "prefix": token.prefix,
+            "ephemeral": token.ephemeral,
+            "hosts": [host_id for host_id, _ in token.hosts],
+            "url": url,
+            "pin": pins[0] if pins else None,
+            "other_pins": list(pins[1:]),
+            "etag": etag_of(stored),
+            "updated_at": updated_at(stored),
+        }
+
+
+def app_of(app_id: str, wanted: models.AppWrite) -> App:
+    """Return the record of an app. Raises BadBody."""
+    sticky = wanted.sticky
+    try:
+        terms = read_terms(wanted.model_dump(exclude_unset=True))
+    except ValueError as error:
+        member, _, text = str(error).partition(": ")
+        raise BadBody((f"/{member}", text)) from None
+    return register(
+        app_id=app_id,
+        label=wanted.label,
+        hostnames=wanted.hostnames,
+        state=wanted.state,
+        origins=wanted.origins,
+        own_cors=wanted.own_cors,
+        limit=wanted.limit,
+        labels=wanted.labels,
+        head=wanted.deadlines.head,
+        gap=wanted.deadlines.gap,
+        sticky=sticky.model_dump() if isinstance(sticky, models.Model) else sticky,
+        plain_http=wanted.plain_http,
+        tenant=wanted.tenant,
+        terms=terms,
+    )
+
+
+def enrolment_of(cluster: str, host_id: str, wanted: models.EnrolmentWrite) -> Enrolment:
+    """Return the record of an enrolment."""
+    key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
+    expires = None if wanted.expires is None else models.unix_of(wanted.expires)
+    return Enrolment(host_id, key, cluster, apps, expires)
+
+
+def _without_rules(app_id: str, desired: Desired) -> StateChange:
+    """Delete the rules of an app. Deleted before the app, they would leave it without guards."""
+    prefix = rules_part_key(app_id, "")
+    parts = (key for key in desired.listed if key.startswith(prefix))
+    return desired.differing(dict.fromkeys((*parts, rules_key(app_id))))
+
+
+def _app_id(call: Call) -> str:
+    return parameter(check_app_id, call.path["app_id"], "app_id")
+
+
+def _host(call: Call) -> tuple[str, str]:
+    cluster = parameter(partial(check_id, "cluster id"), call.path["cluster"], "cluster")
+    return cluster, parameter(partial(check_id, "host id"), call.path["host_id"], "host_id")
+
+
+def _token(call: Call) -> tuple[str, str]:
+    cluster = parameter(partial(check_id, "cluster id"), call.path["cluster"], "cluster")
+    return cluster, parameter(partial(check_id, "token id"), call.path["token_id"], "token_id")
+
+
+def _enrolment_json(desired: Desired, stored: Stored) -> dict[str, Any]:
+    enrolment = stored.record
+    assert isinstance(enrolment, Enrolment)
+    return {
+        "host_id": enrolment.host_id,
+        "cluster": enrolment.cluster,
+        "key": enrolment.key.text,
+        "key_id": enrolment.key.key_id,
+        "apps": list(enrolment.apps),
+        # Another version may have stored a time later than RFC 3339 can express.
+        "expires": None
+        if enrolment.expires is None
+        else rfc3339(min(max(enrolment.expires, 0.0), _LAST_MOMENT)),
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }

@@ -1,0 +1,448 @@
+"""The API's operations on rules: routes, upstreams and plugins of apps (contract 15.1, 15.8).
+
+A document is stored as it is written. The audit log has its digest only, because plugins have
+secrets.
+"""
+
+import json
+import logging
+import re
+import secrets
+import time
+import tomllib
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from functools import lru_cache
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from pydantic import Field
+
+from smartgw.base.source_lines import SourceLines
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import MAX_PAGE, Model
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.resources import Records, not_stored, unavailable, updated_at
+from smartgw.control.api.responses import ApiError, BadBody, parameter
+from smartgw.control.api.tenant_admission import TenantExecutor
+from smartgw.features.apps.describe import match_text, target_text, upstream_text
+from smartgw.features.apps.rule_records import (
+    PLATFORM,
+    RulesHead,
+    RulesPart,
+    cut,
+    rules_key,
+    rules_part_key,
+)
+from smartgw.features.apps.shadows import RouteAdvice, advice_on
+from smartgw.features.dns.records import ID_BYTES, part_name
+from smartgw.features.dns.store import ABANDONED
+from smartgw.proxy import app_rules
+from smartgw.proxy.plugins.python.plugin import PythonPlugin
+from smartgw.routing.rules.document import OtherApp, Rules, RulesFault, RulesRefused
+from smartgw.routing.rules.reader import MAX_BYTES
+from smartgw.routing.rules.table import RouteTable
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.state.kinds import RecordKind
+from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.protocol.strict_json import parse_object
+
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+class RulesAdvice(Model):
+    """Something in the rules that is allowed, but may not be meant."""
+
+    route: str | None = Field(examples=["api"], description="null: it is about all requests.")
+    hidden_by: str | None = Field(
+        examples=["maintenance"], description="The route that gets all of its requests."
+    )
+    message: str = Field(examples=["no request reaches api: maintenance has a higher priority"])
+
+
+class RulesWritten(Model):
+    """Rules that are in force."""
+
+    app_id: str | None = Field(examples=["shop"], description="null: the plugins for all apps.")
+    digest: str = Field(examples=["9f86d081884c7d65"], description="Of the document.")
+    advice: list[RulesAdvice]
+    updated_at: models.Time
+
+
+class RoutesPart(Model):
+    """How many routes to list."""
+
+    limit: models.PageSize = models.DEFAULT_PAGE
+
+
+class ShownRoute(Model):
+    """One match of a route."""
+
+    name: str = Field(examples=["beta"])
+    priority: int = Field(examples=[0])
+    fits: str = Field(examples=["GET /api/* cookie:beta=1"], description="Which requests.")
+    to: str = Field(examples=["hosts 95, v2 5"], description="Upstreams with their weights.")
+    plugins: list[str] = Field(examples=[["basic_auth"]])
+
+
+class ShownUpstream(Model):
+    """Where requests can go."""
+
+    name: str = Field(examples=["v2"])
+    to: str = Field(examples=["its hosts of version 2.*"])
+
+
+class ShownRules(Model):
+    """The rules of an app in short. Without routes, its hosts get all requests."""
+
+    routes: list[ShownRoute] = Field(description="The first that fits a request wins.")
+    found: int = Field(examples=[1], description="The number of all matches.")
+    upstreams: list[ShownUpstream]
+    plugins: list[str] = Field(examples=[["headers"]], description="Those of all requests.")
+
+
+_AWAY = ResponseSpec(
+    503, "The state is not known, or the change cannot be stored now.", models.Error
+)
+_CLASH = ResponseSpec(409, "Others changed it at once.", models.Error)
+_UNKNOWN = ResponseSpec(404, "The app is not registered.", models.Error)
+_WRITTEN = (
+    ResponseSpec(200, "Replaced, or the same as before.", RulesWritten),
+    ResponseSpec(201, "In force.", RulesWritten),
+    _CLASH,
+    _AWAY,
+)
+_JSON: Final = "application/json"
+_TOML: Final = "application/toml"
+_LONG_KEY: Final = re.compile(
+    r"""(?<![\w-])(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){32}""", re.ASCII
+)
+"""A key of TOML with more parts than any document needs. To read one takes time with the square of
+its parts."""
+_RULES: Final = "/api/v3/apps/{app_id}/rules"
+_PLUGINS: Final = "/api/v3/plugins"
+
+READ_RULES = Operation(
+    "read_rules",
+    "GET",
+    _RULES,
+    "The rules of an app",
+    "The document as it was written.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(200, "The document."), _AWAY),
+    versioned=True,
+)
+READ_ROUTES = Operation(
+    "read_routes",
+    "GET",
+    "/api/v3/apps/{app_id}/routes",
+    "Where the requests of an app go",
+    "Its routes in the order that counts, as short texts without secrets.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(200, "The routes.", ShownRules), _AWAY),
+    query=RoutesPart,
+)
+PUT_RULES = Operation(
+    "put_rules",
+    "PUT",
+    _RULES,
+    "Replace the rules of an app",
+    "JSON or TOML with `routes`, `upstreams`, `plugins` and `literal_paths`, each optional. In "
+    "force at every gateway within two seconds, for each request as a whole. `advice` names routes "
+    "that no request reaches.",
+    "apps",
+    Access.SERVICE,
+    (*_WRITTEN, _UNKNOWN),
+    versioned=True,
+    takes=(_JSON, _TOML),
+    most=MAX_BYTES,
+)
+DELETE_RULES = Operation(
+    "delete_rules",
+    "DELETE",
+    _RULES,
+    "Remove the rules of an app",
+    "Its own hosts then get all requests.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(204, "They are removed."), _CLASH, _AWAY),
+    versioned=True,
+)
+READ_PLUGINS = Operation(
+    "read_plugins",
+    "GET",
+    _PLUGINS,
+    "The plugins for all apps",
+    "The document as it was written.",
+    "apps",
+    Access.SERVICE,
+    (ResponseSpec(200, "The document."), _AWAY),
+    versioned=True,
+)
+PUT_PLUGINS = Operation(
+    "put_plugins",
+    "PUT",
+    _PLUGINS,
+    "Replace the plugins for all apps",
+    "JSON or TOML with `plugins`. They run before those of each app. An empty list removes them.",
+    "apps",
+    Access.SERVICE,
+    _WRITTEN,
+    versioned=True,
+    takes=(_JSON, _TOML),
+    most=MAX_BYTES,
+)
+
+
+class RulesApi:
+    """The operations are in `bounds`. `durable` returns the store, or None without one.
+
+    `plugins` returns the folder of the plugins in Python.
+    """
+
+    def __init__(
+        self,
+        durable: Callable[[], DurableState | None],
+        audit: Audit,
+        plugins: Callable[[], Path | None],
+    ) -> None:
+        self._durable = durable
+        self._plugins = plugins
+        self._records = Records(durable, audit, RecordKind.RULES, "rules", _summary)
+        self._aside = TenantExecutor()
+        self.bounds: tuple[Bound, ...] = (
+            (READ_RULES, self._read),
+            (READ_ROUTES, self._routes),
+            (PUT_RULES, self._put_rules),
+            (DELETE_RULES, self._delete),
+            (READ_PLUGINS, self._read),
+            (PUT_PLUGINS, self._put_plugins),
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        reply = self._records.read(call, rules_key(app_id), f"of {app_id or 'the platform'}")
+        durable = self._durable()
+        if reply.status != 200 or durable is None:
+            return reply
+        document = durable.desired.rules(app_id)
+        return replace(reply, body=json.loads(document or b"{}"))
+
+    async def _routes(self, call: Call) -> Reply:
+        app_id, durable = _app_id(call), self._durable()
+        document = None if durable is None else durable.desired.rules(app_id)
+        asked: RoutesPart = call.query
+        try:
+            shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
+        except ValueError as error:
+            # Another version wrote them.
+            raise unavailable(f"the rules cannot be read: {error}") from None
+        return Reply({**shown, "routes": shown["routes"][: asked.limit]})
+
+    async def _put_rules(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        value, rules = await self._aside.run(call.tenants, read_body, call, app_rules.read)
+        durable = self._durable()
+        if durable is not None and durable.age is not None:
+            _check_apps(durable.desired, app_id, rules)
+        return await self._put(call, app_id, value, rules)
+
+    async def _put_plugins(self, call: Call) -> Reply:
+        value, plugins = await self._aside.run(
+            call.tenants, read_body, call, app_rules.read_platform
+        )
+        return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
+
+    async def _put(self, call: Call, app_id: str, value: object, rules: Rules) -> Reply:
+        """Store the document of some rules, and return the advice on them."""
+        reply = await self._store(call, app_id, value)
+        advice = await self._aside.run(call.tenants, advice_for, app_id, rules, self._plugins())
+        return replace(reply, body={**reply.body, "advice": advice})
+
+    async def _store(self, call: Call, app_id: str, value: object) -> Reply:
+        """Store a document: its parts first, then the head, which puts it in force."""
+        content, *pieces = cut(canonical(value))
+        subject = {"app_id": app_id}
+        durable = self._durable()
+        before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)
+        if durable is None or not (pieces or before):
+            return await self._records.put(call, RulesHead(app_id, content), subject)
+        parts = [
+            RulesPart(app_id, part_name(secrets.token_bytes(ID_BYTES)), piece) for piece in pieces
+        ]
+        try:
+            for part in parts:
+                await durable.write(part, 0)
+        except (Conflict, StateUnavailable) as error:
+            raise not_stored(StateUnavailable(str(error))) from None
+        head = RulesHead(app_id, content, tuple(part.name for part in parts))
+        try:
+            reply = await self._records.put(call, head, subject)
+        except (ApiError, ChangeRefused) as refused:
+            # Else a tenant could fill the state. After a 503 the head may yet be stored.
+            if refused.status != 503:
+                await _sweep(durable, app_id, frozenset(head.parts))
+            raise
+        await _sweep(durable, app_id, before)
+        return reply
+
+    async def _delete(self, call: Call) -> Reply:
+        app_id = _app_id(call)
+        durable = self._durable()
+        before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)
+        reply = await self._records.delete(call, rules_key(app_id), {"app_id": app_id})
+        if durable is not None and before:
+            await _sweep(durable, app_id, before)
+        return reply
+
+
+def _app_id(call: Call) -> str:
+    """Return the app of a call, or `PLATFORM`."""
+    if "app_id" not in call.path:
+        return PLATFORM
+    return parameter(check_app_id, call.path["app_id"], "app_id")
+
+
+def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
+    """Return the value of the body, and what `read` makes of it. Raises ApiError."""
+    is_toml = call.request.content_type == _TOML
+    try:
+        value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
+        return value, read(value)
+    except RulesRefused as refused:
+        raise _refused(*_with_lines(refused.faults, call.body.decode())) from None
+    except ValueError as error:
+        raise BadBody(("", f"is no {'TOML' if is_toml else 'JSON object'}: {error}")) from None
+
+
+def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
+    """Add its line number to each error, unless the document is a single line."""
+    if "\n" not in text.strip():
+        return list(faults)
+    source = SourceLines(text)
+    return [
+        replace(fault, message=f"{fault.message} (line {line})")
+        if (line := source.line_of(fault.pointer))
+        else fault
+        for fault in faults
+    ]
+
+
+def canonical(value: object) -> bytes:
+    """Return a document as it is stored. Raises BadBody if it is too large."""
+    document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+    if len(document) > MAX_BYTES:
+        raise BadBody(("", f"has {len(document):,} bytes as JSON; write {MAX_BYTES:,} at most"))
+    return document
+
+
+def _as_json(text: str) -> bytes:
+    """Convert TOML, whose times become texts. Raises ValueError."""
+    if _LONG_KEY.search(text):
+        raise ValueError("a key has more than 32 parts")
+    try:
+        return json.dumps(tomllib.loads(text), default=str).encode()
+    except RecursionError:
+        raise ValueError("nested too deep") from None
+
+
+def _check_apps(desired: Desired, app_id: str, rules: Rules) -> None:
+    """Refuse rules of an app that is not registered, and upstreams of another tenant's apps."""
+    app = desired.app(app_id)
+    if app is None:
+        message = f"no app {app_id} is registered; register it first"
+        raise ApiError(404, "unknown_app", message)
+    faults = []
+    for name, upstream in rules.upstreams:
+        if isinstance(upstream, OtherApp):
+            other = desired.app(upstream.app_id)
+            if other is None or other.tenant != app.tenant:
+                message = f"no app {upstream.app_id} of the same tenant is registered"
+                faults.append(RulesFault(f"/upstreams/{name}/app", message))
+    if faults:
+        raise _refused(*faults)
+
+
+def _refused(*faults: RulesFault) -> BadBody:
+    return BadBody(*((fault.pointer, fault.message) for fault in faults))
+
+
+def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
+    """Return what may not be meant. `folder` is that of the plugins in Python."""
+    found = [*advice_on(RouteTable(app_id, rules))]
+    lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
+    for name, plugins in lists:
+        for plugin in plugins:
+            if isinstance(plugin, PythonPlugin) and not (
+                folder and (folder / plugin.file).exists()
+            ):
+                why = f"it has no file {plugin.file} in plugins.dir"
+                found.append(RouteAdvice(name, f"this gateway keeps the former rules: {why}"))
+    return [asdict(one) for one in found]
+
+
+@lru_cache(maxsize=16)
+def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
+    """Return the rules of a document as `ShownRules`. Pages ask for the same ones every second."""
+    rules = app_rules.read(parse_object(document), strict=False)
+    rows = RouteTable(app_id, rules).rows
+    return {
+        "routes": [
+            {
+                "name": row.route.name,
+                "priority": row.route.priority,
+                "fits": match_text(row),
+                "to": target_text(row.route),
+                "plugins": [plugin.name for plugin in row.route.plugins],
+            }
+            for row in rows[:MAX_PAGE]
+        ],
+        "found": len(rows),
+        "upstreams": [{"name": name, "to": upstream_text(one)} for name, one in rules.upstreams],
+        "plugins": [plugin.name for plugin in rules.plugins],
+    }
+
+
+def _summary(_: Desired, stored: Stored) -> dict[str, Any]:
+    """Return what the audit log and a successful write say of rules, which have secrets."""
+    head = stored.record
+    assert isinstance(head, RulesHead)
+    return {
+        "app_id": head.app_id or None,
+        "digest": sha256(head.content + "".join(head.parts).encode()).hexdigest()[:16],
+        "advice": [],
+        "updated_at": updated_at(stored),
+    }
+
+
+def _parts(desired: Desired, app_id: str) -> frozenset[str]:
+    """Return the names of the parts of an app's rules."""
+    stored = desired.stored(rules_key(app_id))
+    head = None if stored is None else stored.record
+    return frozenset(head.parts) if isinstance(head, RulesHead) else frozenset()
+
+
+async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> None:
+    """Delete the parts that the rules `before` had, and those that a broken write has left."""
+    desired, prefix = durable.desired, rules_part_key(app_id, "")
+    needed = _parts(desired, app_id)
+    needless = [
+        key
+        for key in desired.listed
+        if key.startswith(prefix)
+        and (stored := desired.stored(key)) is not None
+        and (name := key.removeprefix(prefix)) not in needed
+        and (name in before or time.time() - stored.time > ABANDONED)
+    ]
+    for key in needless:
+        try:
+            await durable.delete(key)
+        except (Conflict, StateUnavailable) as error:
+            _log.info("rules: a part that is not needed stays for now: %s", error)
+            return

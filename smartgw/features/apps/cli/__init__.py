@@ -1,0 +1,1 @@
+"""Commands for apps and their rules."""

@@ -1,0 +1,280 @@
+"""`smartgw explain`: shows how a gateway would route a request, or what an id is (17.9)."""
+
+import argparse
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from smartgw.cli import installation
+from smartgw.cli import names as known
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    ask,
+    ask_any,
+    ask_each,
+    done,
+    endpoints,
+    name_silent,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, show, table, tell, width
+from smartgw.cli.parser import argument, key_id
+from smartgw.cli.suggest import nearest
+from smartgw.commands.status import problems_list
+from smartgw.features.apps.cli import things
+
+HELP = "say what a gateway would do with a request, and why"
+EXAMPLES = f"""\
+Takes what a browser's address bar gives, a hostname, or the id of an app, a host, a cluster, a
+gateway, or a request: that of an error page. Nothing is sent, counted or charged. One gateway of
+each cluster answers.
+
+{WHERE}
+examples:
+  smartgw explain shop.smart-app.example
+  smartgw explain 'https://shop.smart-app.example/cart?item=7'
+  smartgw explain shop-1
+  smartgw explain 4be1c0a8d2f3e596-2a
+  smartgw explain shop.smart-app.example --method POST --client 203.0.113.7
+  smartgw explain shop.smart-app.example --method OPTIONS --origin https://www.example.com
+  smartgw explain shop.smart-app.example --header 'Cookie: sid=31d4d96e; smartgw_host=kX2b'
+  smartgw explain shop.smart-app.example --path /.well-known/smartgw/challenge --json
+"""
+_MORE = ("client", "origin", "header", "key")
+_NO_HOSTNAME = ("unknown_host", "bad_hostname")
+_ID = re.compile(r"[\w:-]+")
+"""A hostname has a dot, except those of this machine."""
+_URL = re.compile(
+    r"(?:(?:(?P<scheme>[A-Za-z][\w+.-]*):)?//)?(?P<authority>[^/\\?#]*)(?P<path>[^#]*)(?:#.*)?",
+    re.DOTALL,
+)
+
+
+ARGUMENTS = (
+    argument("host", metavar="URL|ID", help="a URL, a hostname, or an id"),
+    argument("--method", default="GET", help="the method (default: GET)"),
+    argument("--client", metavar="IP", help="the client's address (default: yours)"),
+    argument("--path", help="path and query (default: the URL's)"),
+    argument("--origin", help="of the page that sends it; with OPTIONS it is a preflight"),
+    argument(
+        "--header", metavar="'NAME: VALUE'", help="one more header, such as the browser's Cookie"
+    ),
+    argument("--key", metavar="ID", type=key_id, help="the id of the caller's API key"),
+    *GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    host, path = requested(args.host)
+    asked = {"host": host, "method": args.method, "path": args.path or path}
+    asked |= {name: getattr(args, name) for name in _MORE if getattr(args, name)}
+    direct = endpoints(args)
+    gateways, missing = installation.everywhere(direct)
+    installation.warn_of_missing("explain", missing)
+    found = _explained(gateways, asked)
+    told = [gateway for gateway in found if "error" not in gateway]
+    meant = None
+    if told and all(each["reason"] in _NO_HOSTNAME for each in told):
+        there = gateways[found.index(told[0])]
+        apps = dict(known.apps(there))
+        if served := apps.get(host):
+            found = _explained(gateways, asked | {"host": served[0]})
+        else:
+            meant = nearest_hostname(host, [name for names in apps.values() for name in names])
+            code = _explain_id(direct, args.host.strip(), meant, as_json=args.json)
+            if code is not None:
+                return code
+    told = [gateway for gateway in found if "error" not in gateway]
+    problems = _problems([gateways[found.index(one)] for one in told], told)
+    if args.json:
+        print(json.dumps({"gateways": found, "problems": problems}))
+    else:
+        for number, gateway in enumerate(followed(told)):
+            show(["", *_text(gateway)] if number else _text(gateway))
+        if meant is not None:
+            show([f"did you mean {meant}?"])
+        if problems:
+            show(["", *problems_list([problems])])
+    return name_silent("explain", found)
+
+
+def _problems(
+    gateways: Sequence[ApiEndpoint], told: Sequence[Mapping[str, Any]]
+) -> list[Mapping[str, Any]]:
+    """Return the problems that may explain the answers, also those of clusters not asked."""
+    if not told:
+        return []
+    concerned = {
+        *(("app", one["app_id"]) for one in told),
+        *(("domain", one["hostname"]) for one in told),
+        *(("cluster", one["owner"]) for one in told),
+        *(("cluster", attempt["cluster"]) for one in told for attempt in one["attempts"]),
+    }
+    found = done(ask_any(gateways, "GET", "/api/v3/problems")[1])["problems"]
+    return [
+        problem
+        for problem in found
+        if problem["resolved_at"] is None
+        and (problem["subject"]["kind"], problem["subject"]["name"]) in concerned
+        # Less than that is about some hosts only, and these are listed.
+        and (problem["subject"]["kind"] != "cluster" or problem["severity"] == "critical")
+    ]
+
+
+def _explain_id(
+    gateways: Sequence[ApiEndpoint], text: str, meant: str | None, *, as_json: bool
+) -> int | None:
+    """Show what has this id. Return the exit code, or None for a hostname.
+
+    Raises CommandError, with the hostname that may be `meant`, if nothing has it.
+    """
+    found = []
+    if len(text) <= things.MAX_ID:
+        # Only the gateway that served a request knows its id.
+        found = things.look_up(installation.everywhere(gateways, every_gateway=True)[0], text)
+    if things.is_known(found):
+        tell({"gateways": found}, things.described(found, text), as_json=as_json)
+        return name_silent("explain", found)
+    if not _ID.fullmatch(text):
+        return None
+    silent = any("error" in gateway for gateway in found)
+    raise CommandError(
+        f"nothing is known of {text}{' to the gateways that answer' if silent else ''}: it is no "
+        "app, host, cluster or gateway, and no request with this id went wrong lately"
+        f"{'' if meant is None else f'; did you mean {meant}?'}"
+    )
+
+
+def requested(text: str) -> tuple[str, str]:
+    """Return the host with its port, and the path with its query, from a URL.
+
+    The scheme is optional. User name and password are removed. Raises CommandError.
+    """
+    found = _URL.fullmatch(text.strip())
+    assert found is not None
+    if found["scheme"] and found["scheme"].lower() not in ("http", "https", "ws", "wss"):
+        raise CommandError(f"no gateway serves {found['scheme']}://; write https:// or a hostname")
+    host = found["authority"].rpartition("@")[2]
+    path = found["path"] if found["path"].startswith("/") else f"/{found['path']}"
+    # An address bar may show what is sent in another form.
+    return _ascii_host(host), re.sub("[^!-~]+", lambda shown: quote(shown[0]), path)
+
+
+def _ascii_host(host: str) -> str:
+    host.encode()  # bytes that are no text are told as such
+    if host.isascii():
+        return host
+    import idna
+
+    name, colon, port = host.partition(":")
+    try:
+        return idna.encode(name, uts46=True).decode() + colon + port
+    except idna.IDNAError as error:
+        raise CommandError(f"{name}: is no hostname: {error}") from None
+
+
+def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
+    """Return the most similar known hostname, or None.
+
+    If both have the same domain, only their labels are compared.
+    """
+    label, _, domain = host.partition(":")[0].lower().partition(".")
+    labels = {
+        name.partition(".")[0]: name for name in names if domain in ("", name.partition(".")[2])
+    }
+    if labels:
+        found = nearest(label, labels)
+        return None if found is None else labels[found]
+    return nearest(f"{label}.{domain}", names)
+
+
+def _explained(gateways: Sequence[ApiEndpoint], asked: Mapping[str, str]) -> list[dict[str, Any]]:
+    path = f"/api/v3/explain?{urlencode(asked)}"
+    return ask_each(gateways, lambda gateway: done(ask(gateway, "GET", path)))
+
+
+def followed(found: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Sort the answers: first the one that describes the client's result.
+
+    This is the answer of the cluster that serves the request, because each gateway knows only its
+    own hosts.
+    """
+    if not found or found[0]["outcome"] != "forwarded":
+        return list(found)
+    without = {gateway["cluster"] for gateway in found if _has_no_host(gateway)}
+    asked = [attempt["cluster"] for attempt in found[0]["attempts"]]
+    answering = next((cluster for cluster in asked if cluster not in without), None)
+    if answering is None:
+        refused = {"outcome": "refused", "status": 503, "reason": "no_upstream"}
+        return [{**found[0], **refused}, *found[1:]]
+    return sorted(found, key=lambda gateway: gateway["cluster"] != answering)
+
+
+def _has_no_host(found: Mapping[str, Any]) -> bool:
+    local = any(attempt["place"] == "local" for attempt in found["attempts"])
+    return not local and (found["outcome"] == "forwarded" or found["reason"] == "no_upstream")
+
+
+def _text(found: Mapping[str, Any]) -> Iterator[str]:
+    yield f"{found['gateway']} of cluster {found['cluster']}: {_verdict(found)}"
+    for step in found["steps"]:
+        yield from beside(f"  {step['step']:<10} ", step["result"])
+    if found["app_id"] is not None:
+        yield f"  app        {found['app_id']}{_about(found)}"
+    for number, attempt in enumerate(found["attempts"]):
+        word = "first" if not number else "then"
+        aside = ", set aside for it keeps failing" if attempt["set_aside"] else ""
+        deployment = f", deployment {attempt['deployment']}" if attempt.get("deployment") else ""
+        yield f"  {word:<10} {attempt['place']}: {attempt['cluster']}{deployment}{aside}"
+        if attempt["hosts"]:
+            rows = [("HOST", "ADDRESS", "WEIGHT", "IN FLIGHT", "")]
+            rows += [
+                (
+                    host["host_id"],
+                    host["address"],
+                    str(host["weight"]),
+                    str(host["outstanding"]),
+                    _trouble(host),
+                )
+                for host in attempt["hosts"]
+            ]
+            yield from (f"             {line}" for line in table(rows, width() - 13))
+            if (more := attempt["hosts_total"] - len(attempt["hosts"])) > 0:
+                yield f"             ... and {more} more"
+    for host in found["unrouted"]:
+        yield f"  no request {host['host_id']} is {host['state']}: {host['reason']}"
+    if cors := found["cors"]:
+        may = "may" if cors["allowed"] else "may not"
+        yield f"  cors       pages of {cors['origin']} {may} read the answer"
+
+
+def _trouble(host: Mapping[str, Any]) -> str:
+    if fault := host.get("fault"):
+        return str(fault)
+    return "suspect" if host["suspect"] else "failing" if host.get("failing") else ""
+
+
+def _verdict(found: Mapping[str, Any]) -> str:
+    match found["outcome"]:
+        case "served":
+            return "served by a host here"
+        case "forwarded":
+            return f"sent on to {found['attempts'][0]['cluster']}"
+        case "preflight":
+            return "answered 204, a preflight"
+        case "api":
+            return "answered by the gateway's own API"
+    return f"{found['status']} {found['reason']}"
+
+
+def _about(found: Mapping[str, Any]) -> str:
+    facts = []
+    if found["registered"] is not None:
+        facts.append("registered" if found["registered"] else "not registered, but announced")
+    if found["owner"] is not None:
+        facts.append(f"owned by {found['owner']}")
+    return f" ({', '.join(facts)})" if facts else ""

@@ -1,0 +1,37 @@
+"""`smartgw hash`: prints the hash of a password for the plugin `basic_auth` (15.13)."""
+
+import argparse
+import getpass
+import os
+import sys
+
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import tell
+from smartgw.cli.parser import argument
+
+HELP = "print the hash of a password, for the plugin basic_auth"
+EXAMPLES = """\
+Asks for the password, or reads it from a pipe. Only its hash goes into the rules of an app:
+{"basic_auth": {"users": {"anna": "$scrypt$..."}}}
+
+examples:
+  smartgw hash
+  pass show door | smartgw hash
+"""
+ARGUMENTS = (argument("--json", action="store_true", help="JSON instead of text"),)
+
+
+def run(args: argparse.Namespace) -> int:
+    from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
+
+    if sys.stdin.isatty():
+        password = getpass.getpass("password: ")
+        if getpass.getpass("again: ") != password:
+            raise CommandError("the two differ")
+    else:
+        password = sys.stdin.readline().rstrip("\r\n")
+    if not password:
+        raise CommandError("the password is empty")
+    hashed = hash_password(password.encode(), os.urandom(SALT_BYTES))
+    tell({"hash": hashed}, [hashed], as_json=args.json)
+    return 0

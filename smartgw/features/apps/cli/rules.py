@@ -1,0 +1,236 @@
+"""`smartgw rules`: shows, tries and replaces the rules of an app (contract 15.1, 15.8)."""
+
+import argparse
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+from smartgw.base.source_lines import SourceLines
+from smartgw.cli import names as known
+from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, ask_any, done
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import listing, plural, tell
+from smartgw.cli.parser import argument
+from smartgw.cli.wait import WAIT, conclude, patient
+from smartgw.features.changes.cli.files import SECTIONS, read_source
+
+if TYPE_CHECKING:
+    from smartgw.routing.rules.table import RouteTable
+
+HELP = "where an app's requests go: routes, upstreams, plugins"
+EXAMPLES = f"""\
+Without FILE, all matches of the app are printed in their order: the first that fits a request wins.
+With FILE, its rules replace those of the app, at every gateway within two seconds. It is JSON, or
+TOML if its name ends in .toml; - reads JSON from stdin. It can be a file for smartgw apply, of
+which only rules.APP is used, or contain just the app's rules.
+
+--try changes nothing. With --log it lists the requests of an access log that would go elsewhere. A
+log has no headers, cookies or queries, so it may not tell all.
+
+{WHERE}
+examples:
+  smartgw rules shop
+  smartgw rules shop rules.toml
+  smartgw rules shop --try rules.toml --log /var/log/smartgw/access.log
+  smartgw rules shop --json > rules.json
+  smartgw rules shop --remove
+"""
+_MAX_ROWS: Final = 50
+"""Kinds of requests that are listed. JSON has all."""
+
+ARGUMENTS = (
+    argument("app", metavar="APP", help="the app's id"),
+    argument("file", metavar="FILE", nargs="?", help="the rules to put in force"),
+    argument("--try", metavar="FILE", dest="trial", help="say what these rules would change"),
+    argument("--log", metavar="FILE", type=Path, help="the access log that --try looks at"),
+    argument("--remove", action="store_true", help="remove all rules of the app"),
+    *WAIT,
+    *GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    if len([each for each in (args.file, args.trial, args.remove) if each]) > 1:
+        args.usage_error("give one of FILE, --try and --remove")
+    if args.log and not args.trial:
+        args.usage_error("--log needs --try FILE")
+    if args.trial:
+        _try(args, _trial_table(args.app, args.trial))
+        return 0
+    gateways, query = patient(args)
+    path = f"/api/v3/apps/{quote(args.app, safe='')}/rules"
+    if args.remove:
+        answer = ask_any(gateways, "DELETE", path + query)[1]
+        answers = None if answer.status == 404 else done(answer, (200, 204))
+        return conclude(
+            args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
+        )
+    if args.file:
+        file = _RulesFile(args.file, args.app)
+        body = json.dumps(file.rules, default=str).encode()
+        answer = ask_any(gateways, "PUT", path + query, body, {"Content-Type": "application/json"})[
+            1
+        ]
+        if faults := answer.detail("faults"):
+            raise file.invalid((one["pointer"], one["message"]) for one in faults)
+        if pointer := answer.detail("pointer"):
+            raise file.invalid([(pointer, answer.error.removeprefix(f"{pointer}: "))])
+        written = known.found(gateways, args.app, answer, (200, 201))
+        advice = [f"note: {each['message']}" for each in written["advice"]]
+        if file.unused:
+            advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
+        become = "stored" if query else "in force"
+        return conclude(args, written, [f"the rules of {args.app} are {become}", *advice])
+    value = _current(gateways, path)
+    tell(value, _order(_table(args.app, value)), as_json=args.json)
+    return 0
+
+
+def _current(gateways: Sequence[ApiEndpoint], path: str) -> dict[str, Any]:
+    """Return the rules in force. An app without any has an empty document."""
+    answer = ask_any(gateways, "GET", path)[1]
+    value: dict[str, Any] = {} if answer.status == 404 else done(answer)
+    return value
+
+
+def _table(app: str, value: Any) -> "RouteTable":
+    """Return the table of a stored document. Raises CommandError with all faults."""
+    from smartgw.proxy.app_rules import read
+    from smartgw.routing.rules.document import RulesRefused
+    from smartgw.routing.rules.table import RouteTable
+
+    try:
+        return RouteTable(app, read(value, strict=False))
+    except RulesRefused as refused:
+        faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in refused.faults)
+        raise CommandError(faults) from None
+
+
+def _trial_table(app: str, file: str) -> "RouteTable":
+    """Return the table of a rules file. Raises CommandError with all errors."""
+    from smartgw.proxy.app_rules import read
+    from smartgw.routing.rules.document import RulesRefused
+    from smartgw.routing.rules.table import RouteTable
+
+    source = _RulesFile(file, app)
+    try:
+        return RouteTable(app, read(source.rules))
+    except RulesRefused as refused:
+        raise source.invalid((one.pointer, one.message) for one in refused.faults) from None
+
+
+class _RulesFile:
+    """The rules of an app in a file, on their own or as part of a change. Raises CommandError.
+
+    Attributes:
+        rules: The rules as a JSON value.
+        unused: Whether the file also has other records.
+    """
+
+    def __init__(self, name: str, app: str) -> None:
+        self._name = name
+        document, self._text = read_source(name)
+        self.rules: object = document
+        self.unused = False
+        self._prefix = ""
+        if SECTIONS.isdisjoint(document):
+            return
+        by_app = document.get("rules")
+        if not isinstance(by_app, dict) or app not in by_app:
+            raise CommandError(f"{name} has no rules for app {app}; add them under rules.{app}")
+        self.rules = by_app[app]
+        self.unused = len(by_app) > 1 or not document.keys() <= {"rules", "manager"}
+        self._prefix = f"/rules/{app.replace('~', '~0').replace('/', '~1')}"
+
+    def invalid(self, errors: Iterable[tuple[str, str]]) -> CommandError:
+        """Return an error with a `FILE:LINE: POINTER: MESSAGE` line per mistake, in file order."""
+        source = SourceLines(self._text)
+        located = [(self._prefix + pointer, message) for pointer, message in errors]
+        lines = [
+            f"{source.locate(self._name, pointer)}: {pointer or '/'}: {message}"
+            for pointer, message in sorted(located, key=lambda error: source.line_of(error[0]) or 0)
+        ]
+        return CommandError("\n".join(lines))
+
+
+# ---- the order ----
+
+
+def _order(table: "RouteTable") -> Iterator[str]:
+    from smartgw.features.apps.describe import match_text, target_text
+
+    rows = [
+        (
+            str(number),
+            row.route.name,
+            str(row.route.priority),
+            match_text(row),
+            ", ".join(plugin.name for plugin in row.route.plugins) or "-",
+            target_text(row.route),
+        )
+        for number, row in enumerate(table.rows, 1)
+    ]
+    heads = ("", "ROUTE", "PRIORITY", "FITS", "PLUGINS", "TO")
+    yield from listing(heads, rows, "no routes: the app's hosts get all requests")
+
+
+# ---- a trial ----
+
+
+def _try(args: argparse.Namespace, table: "RouteTable") -> None:
+    """Print what other rules would change."""
+    from smartgw.features.apps.shadows import advice_on
+
+    advice = [*advice_on(table)]
+    notes = [f"note: {each.message}" for each in advice]
+    told = {"advice": [asdict(each) for each in advice]}
+    if args.log is None:
+        tell(told, [*notes, *_order(table)], as_json=args.json)
+        return
+    elsewhere, unsure, total = _replay(args, table)
+    rows = [(str(count), *kind) for kind, count in elsewhere.most_common()]
+    found = [
+        {"count": count, "request": request, "before": before, "after": after}
+        for (request, before, after), count in elsewhere.most_common()
+    ]
+    heads = ("COUNT", "REQUEST", "BEFORE", "AFTER")
+    lines = [*notes, *listing(heads, rows, "none would go elsewhere", _MAX_ROWS)]
+    lines.append(f"{elsewhere.total()} of {plural(total, 'requests')} would go elsewhere")
+    if unsure:
+        lines.append(f"{unsure} more may, by headers, cookies or queries that no log has")
+    result = {**told, "elsewhere": found, "unsure": unsure, "requests": total}
+    tell(result, lines, as_json=args.json)
+
+
+def _replay(
+    args: argparse.Namespace, table: "RouteTable"
+) -> tuple[Counter[tuple[str, str, str]], int, int]:
+    """Return the logged requests that would go elsewhere, by kind.
+
+    Also return the number of those that may, and of all.
+    """
+    from smartgw.features.apps.replay import outcomes, past_outcome
+
+    elsewhere: Counter[tuple[str, str, str]] = Counter()
+    unsure = total = 0
+    try:
+        with args.log.open(encoding="ascii") as log:
+            for text in log:
+                line: Mapping[str, Any] = json.loads(text)
+                before = past_outcome(line) if line["app_id"] == args.app else None
+                if before is None:
+                    continue
+                total += 1
+                after = outcomes(table, line) if table.rows else [""]
+                if before not in after:
+                    request = f"{line['method']} {line['hostname']}{line['target']}"
+                    elsewhere[request, before or "-", " or ".join(after) or "-"] += 1
+                elif len(after) > 1:
+                    unsure += 1
+    except (OSError, ValueError, KeyError) as error:
+        raise CommandError(f"{args.log}: is no access log: {error}") from None
+    return elsewhere, unsure, total

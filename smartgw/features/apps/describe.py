@@ -1,0 +1,50 @@
+"""Tells the rules of an app in short texts, for operators."""
+
+from collections.abc import Iterator
+
+from smartgw.routing.rules.document import Glob, OtherApp, OtherUrls, Route, Upstream
+from smartgw.routing.rules.index import Row
+from smartgw.routing.rules.patterns import pattern_text
+
+
+def match_text(row: Row) -> str:
+    """Return what a match asks for, such as `GET /api/* cookie:beta=1`."""
+    return " ".join(_criteria(row))
+
+
+def _criteria(row: Row) -> Iterator[str]:
+    match = row.match
+    if match.methods:
+        yield ",".join(method.decode() for method in sorted(match.methods))
+    yield pattern_text(match.path)
+    for kind, name in (("host", row.host), ("sni", row.sni)):
+        if name:
+            yield f"{kind}={'*' if name.startswith(b'.') else ''}{name.decode()}"
+    if match.clients:
+        yield f"client={','.join(match.clients)}"
+    for kind, criteria in (
+        *(("header", match.headers), ("cookie", match.cookies), ("query", match.query)),
+    ):
+        for one in criteria:
+            named = f"{kind}:{one.name.decode()}"
+            yield f"no {named}" if one.value is None else f"{named}={_text(one.value)}"
+
+
+def target_text(route: Route) -> str:
+    """Return the upstreams of a route with their weights, such as `hosts 95, v2 5`."""
+    return ", ".join(f"{name} {weight}" if weight != 1 else name for name, weight in route.to)
+
+
+def upstream_text(upstream: Upstream) -> str:
+    """Return where an upstream sends requests."""
+    if isinstance(upstream, OtherApp):
+        return f"the hosts of {upstream.app_id}"
+    if isinstance(upstream, OtherUrls):
+        return ", ".join(map(str, upstream.urls))
+    wanted = (("version", upstream.version), ("region", upstream.region))
+    texts = [f"{name} {_text(glob)}" for name, glob in wanted if glob is not None]
+    return f"its hosts of {' and '.join(texts)}" if texts else "all of its hosts"
+
+
+def _text(glob: Glob) -> str:
+    return b"*".join(glob).decode()

@@ -1,0 +1,126 @@
+"""Finds routes that get no requests, as they are written (contract 15.8)."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.routing.rules.document import Criterion, RouteMatch, fits
+from smartgw.routing.rules.index import Row, hosts_above
+from smartgw.routing.rules.paths import PathPattern
+from smartgw.routing.rules.table import RouteTable
+
+MAX_LOOKS: Final = 100_000
+"""Segments and pairs of matches that are compared. Of more, the rest is not told."""
+_FOREIGN: Final = re.compile(rb":[A-Za-z_][A-Za-z0-9_]*\Z|<.+>\Z", re.DOTALL)
+"""A segment that is a variable in other routers."""
+_ALL: Final = RouteMatch(PathPattern())
+"""What a route without `match` has, or with the prefix `/`."""
+
+
+@dataclass(frozen=True)
+class RouteAdvice:
+    """Something in rules that is allowed, but may not be meant.
+
+    Attributes:
+        route: the route with it, None if it is about all requests.
+        hidden_by: the route that gets all requests of this one, if there is one.
+    """
+
+    route: str | None
+    message: str
+    hidden_by: str | None = None
+
+
+def advice_on(table: RouteTable) -> Iterator[RouteAdvice]:
+    """Yield what is wrong with routes that get no requests, and whether some requests get none."""
+    for route, other in hidden_routes(table).items():
+        message = f"no request reaches {route}: {other} has a higher priority and gets all of them"
+        yield RouteAdvice(route, message, other)
+    for each in table.rules.routes:
+        segments = [segment for match in each.matches for segment in match.path.segments]
+        found = next(filter(_FOREIGN.match, segments), None)
+        if found is not None:
+            text = found.decode(errors="replace")
+            yield RouteAdvice(
+                each.name, f"{text} in a path of {each.name} fits only itself; write {{name}}"
+            )
+    lists = [(each.name, each.plugins) for each in table.rules.routes]
+    for name, plugins in ((None, table.rules.plugins), *lists):
+        yield from (RouteAdvice(name, plugin.advice) for plugin in plugins if plugin.advice)
+    if table.rows and all(row.match != _ALL for row in table.rows):
+        message = "requests that fit no route get 404; a last route without match is for them"
+        yield RouteAdvice(None, message)
+
+
+def hidden_routes(table: RouteTable) -> dict[str, str]:
+    """Return the routes that no request reaches, each with one that gets all of its requests."""
+    rows: dict[str, list[Row]] = {}
+    for row in table.rows:
+        rows.setdefault(row.route.name, []).append(row)
+    highest = max((row.route.priority for row in table.rows), default=0)
+    found: dict[str, str] = {}
+    left = MAX_LOOKS
+    for name, own in rows.items():
+        hiding: dict[str, None] | None = None
+        if own[0].route.priority == highest:
+            continue
+        for row in own:
+            before, left = _hiding(table, row, left)
+            hiding = {other: None for other in hiding if other in before} if hiding else before
+            if not hiding:
+                break
+        if hiding:
+            found[name] = next(iter(hiding))
+    return found
+
+
+def _hiding(table: RouteTable, row: Row, left: int) -> tuple[dict[str, None], int]:
+    """Return the routes of a higher priority that get all requests of a row.
+
+    Also returns how many of `left` comparisons are left.
+    """
+    found: dict[str, None] = {}
+    path = row.match.path
+    if not left:
+        return found, 0
+    (fitting, steps), hosts = table.index.ends(path.segments), hosts_above(row.host)
+    left = max(0, left - steps - len(fitting) * len(hosts))
+    for ends in fitting:
+        for host in hosts:
+            for other in ends.get(host, ()):
+                if other.route.priority <= row.route.priority or not left:
+                    break
+                left -= 1
+                if (path.whole or not other.match.path.whole) and _covers(other, row):
+                    found[other.route.name] = None
+    return found, left
+
+
+def _covers(other: Row, row: Row) -> bool:
+    """Return whether a row fits all that another fits, beside path and host."""
+    wide, match = other.match, row.match
+    if wide.methods and not (match.methods and match.methods <= wide.methods):
+        return False
+    if wide.clients and not (match.clients and set(match.clients) <= set(wide.clients)):
+        return False
+    if other.sni not in hosts_above(row.sni):
+        return False
+    return (
+        _follows(wide.headers, match.headers)
+        and _follows(wide.cookies, match.cookies)
+        and _follows(wide.query, match.query)
+    )
+
+
+def _follows(criteria: Sequence[Criterion], given: Sequence[Criterion]) -> bool:
+    """Return whether a request that meets `given` always meets `criteria`."""
+    return all(any(_implies(one, wanted) for one in given) for wanted in criteria)
+
+
+def _implies(one: Criterion, wanted: Criterion) -> bool:
+    if one.name != wanted.name or one.value == wanted.value:
+        return one.name == wanted.name
+    if one.value is None or wanted.value is None:
+        return False
+    return len(one.value) == 1 and fits(wanted.value, one.value[0])

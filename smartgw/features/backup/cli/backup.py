@@ -1,0 +1,133 @@
+"""`smartgw backup`: writes all buckets to one file, or verifies such a file (contract 11.9)."""
+
+import argparse
+import asyncio
+import json
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+    from smartgw.features.backup.archive import Backup
+    from smartgw.features.backup.client import BucketClient
+
+HELP = "back up the shared state, certificates and usage"
+EXAMPLES = """\
+Run it on a gateway's machine. It connects to NATS with the gateway's own
+settings, and gateways keep running. FILE gets mode 0600 and is replaced only
+after the new backup has been verified. Secrets stay encrypted, so keep the
+encryption keys that the command lists in a separate, safe place.
+
+examples:
+  smartgw backup --config /etc/smartgw/smartgw.toml monday.backup
+  smartgw backup --verify monday.backup
+"""
+CONFIG = argument(
+    "--config", metavar="FILE", type=Path, help="the gateway's TOML file (default: $SMARTGW_CONFIG)"
+)
+JSON = argument("--json", action="store_true", help="JSON instead of text")
+ARGUMENTS = (
+    argument("file", metavar="FILE", type=Path, help="the backup file"),
+    CONFIG,
+    argument("--verify", action="store_true", help="check and describe FILE instead of writing it"),
+    JSON,
+)
+
+T = TypeVar("T")
+
+
+def run(args: argparse.Namespace) -> int:
+    from smartgw.features.backup.archive import BackupError, read_backup, write_backup
+    from smartgw.features.backup.sources import from_nats
+
+    keys = None
+    try:
+        if args.verify:
+            backup = read_backup(args.file)
+        else:
+            settings = load_settings(args.config)
+            keys = local_keys(settings)
+            backup = with_nats(settings, lambda client: from_nats(client, settings))
+            write_backup(args.file, backup)
+    except BackupError as error:
+        raise CommandError(str(error)) from None
+    if args.json:
+        summary = {
+            "file": str(args.file),
+            "created": backup.created,
+            "records": {kind.label: len(one.records) for kind, one in backup.buckets.items()},
+            "encryption_keys": sorted(backup.required_keys()),
+        }
+        print(json.dumps(summary))
+        return 0
+    created = f"{datetime.fromtimestamp(backup.created, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    print(f"{'Verified' if args.verify else 'Wrote and verified'} {args.file}, taken {created}.")
+    for kind, snapshot in backup.buckets.items():
+        print(f"  {kind.label:<6} {len(snapshot.records):,} records")
+    _print_keys(backup, keys)
+    return 0
+
+
+def _print_keys(backup: "Backup", local: dict[str, Path] | None) -> None:
+    required = backup.required_keys()
+    if not required:
+        print("No encryption key is needed to restore it.")
+        return
+    print("Restoring it requires these encryption keys, which are not in the backup:")
+    for key_id, count in sorted(required.items()):
+        place = "" if local is None else f", {local.get(key_id, 'NOT on this gateway')}"
+        print(f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})")
+
+
+def load_settings(config: Path | None) -> "Settings":
+    """Load the settings of a gateway that uses the buckets. Raises CommandError."""
+    from smartgw.base.settings.load import FILE_VARIABLE, ConfigError, load
+
+    try:
+        settings = load(config, os.environ)
+    except ConfigError as error:
+        if config is None and not os.environ.get(FILE_VARIABLE):
+            raise CommandError(
+                f"name the gateway's configuration file with --config FILE or ${FILE_VARIABLE}"
+            ) from None
+        raise CommandError(str(error.problems[0])) from None
+    if not settings.state.bucket or settings.state.sources:
+        raise CommandError("this gateway does not use the buckets; run this on one that does")
+    return settings
+
+
+def local_keys(settings: "Settings") -> dict[str, Path]:
+    """Return the files of this gateway's encryption keys by key id. Raises CommandError."""
+    from smartgw.base.vault import key_files
+    from smartgw_hosts import keyfile
+
+    try:
+        return {keyfile.load(path).public_key.key_id: path for path in key_files(settings)}
+    except keyfile.KeyFileError as error:
+        raise CommandError(str(error)) from None
+
+
+def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[T]]") -> T:
+    """Run an action with a connection to NATS. Raises CommandError."""
+    from smartgw.features.backup.archive import BackupError
+    from smartgw.features.backup.client import connect
+
+    async def connected() -> T:
+        async with connect(settings) as client:
+            return await action(client)
+
+    # Connection attempts log their failures, which the command's own error already reports.
+    logging.disable(logging.WARNING)
+    try:
+        return asyncio.run(connected())
+    except BackupError as error:
+        raise CommandError(str(error)) from None
+    finally:
+        logging.disable(logging.NOTSET)

@@ -1,0 +1,203 @@
+"""`smartgw restore`: refills the buckets from a backup or a gateway's copies (contract 11.9)."""
+
+import argparse
+import json
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument
+from smartgw.features.backup.cli.backup import CONFIG, JSON, load_settings, local_keys, with_nats
+from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+    from smartgw.features.backup.archive import Backup, BucketSnapshot
+    from smartgw.features.backup.client import BucketClient
+
+HELP = "restore the buckets from a backup or from a gateway's copy"
+EXAMPLES = """\
+Run it on a gateway's machine, and keep the gateways running: they switch to
+the restored state in one step. Nothing is written unless the whole file is
+valid and this gateway has the encryption keys that it needs. If a restore is
+interrupted, run it again.
+
+examples:
+  smartgw restore --config /etc/smartgw/smartgw.toml monday.backup
+  smartgw restore --from-gateway           refill lost buckets from state.dir
+  smartgw restore --only usage monday.backup
+  smartgw restore --dry-run monday.backup  show what would change
+  smartgw restore --force monday.backup    go back to Monday's state
+"""
+ARGUMENTS = (
+    argument("file", metavar="FILE", type=Path, nargs="?", help="a file from `smartgw backup`"),
+    CONFIG,
+    argument(
+        "--from-gateway", action="store_true", help="refill lost buckets from this gateway's copy"
+    ),
+    argument("--empty", action="store_true", help="give up the data of lost buckets"),
+    argument(
+        "--only",
+        action="append",
+        choices=[kind.label for kind in DURABLE],
+        help="restore only this bucket; can be repeated",
+    ),
+    argument("--force", action="store_true", help="overwrite and delete live records"),
+    argument("--dry-run", action="store_true", help="show what would change, and write nothing"),
+    argument(
+        "--replicas",
+        type=int,
+        choices=(1, 3, 5),
+        help="replicas of new buckets (default: as in the backup, and at least state.replicas)",
+    ),
+    argument(
+        "--ignore-missing-keys",
+        action="store_true",
+        help="restore even if this gateway cannot decrypt some secrets",
+    ),
+    JSON,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    from smartgw.features.backup.archive import BackupError, read_backup
+
+    if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
+        args.usage_error("give exactly one of FILE, --from-gateway and --empty")
+    if args.force and args.file is None:
+        args.usage_error("--force needs FILE; the other sources only refill lost buckets")
+    try:
+        backup = None if args.file is None else read_backup(args.file)
+    except BackupError as error:
+        raise CommandError(str(error)) from None
+    settings = load_settings(args.config)
+    report = with_nats(settings, lambda client: _restore(client, settings, backup, args))
+    if args.json:
+        print(json.dumps(report))
+    return 0
+
+
+async def _restore(
+    client: "BucketClient", settings: "Settings", backup: "Backup | None", args: argparse.Namespace
+) -> dict[str, object]:
+    """Plan and run the restore, and return the report for --json."""
+    from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
+    from smartgw.features.backup.restore import needs_force, plan_restore, restore_bucket
+    from smartgw.features.backup.sources import data_of, from_gateway, is_incomplete, needs_restore
+
+    def say(line: str) -> None:
+        if not args.json:
+            print(line, flush=True)
+
+    # The state comes last, so that restored apps find their certificates and order no new ones.
+    kinds = [kind for kind in reversed(DURABLE) if not args.only or kind.label in args.only]
+    live = {kind: await client.read(kind) for kind in kinds}
+    if backup is None:
+        sources = {
+            kind: BucketSnapshot({}) if args.empty else from_gateway(kind, settings)
+            for kind in kinds
+            if needs_restore(kind, live[kind])
+        }
+        state = sources.get(BucketKind.STATE)
+        if args.from_gateway and state is not None and not state.records:
+            # Restoring an empty copy would make the other gateways drop theirs.
+            raise CommandError(
+                "this gateway's copy of the shared state is empty. Run the command on another "
+                "gateway's machine, choose other buckets with --only, or start over with --empty"
+            )
+    else:
+        sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
+    if not args.ignore_missing_keys:
+        _check_keys(Backup(time.time(), sources), settings)
+
+    pending = []
+    changes = {}
+    in_use = []
+    for kind in kinds:
+        name = client.name(kind)
+        if kind not in sources:
+            say(f"{name}: left as it is")
+            continue
+        current = data_of(kind, live[kind]).records
+        plan = plan_restore(kind, sources[kind].records, current)
+        if plan.is_empty and current and not is_incomplete(live[kind]):
+            say(f"{name}: up to date")
+            continue
+        say(
+            f"{name}: {len(plan.add):,} records to add, {len(plan.overwrite):,} to overwrite, "
+            f"{len(plan.delete):,} to delete"
+        )
+        pending.append(kind)
+        changes[name] = {
+            "add": len(plan.add),
+            "overwrite": len(plan.overwrite),
+            "delete": len(plan.delete),
+        }
+        if needs_force(kind, plan, live[kind]):
+            in_use.append(name)
+    newer = 0
+    if backup is not None and BucketKind.STATE in pending:
+        newer = _changes_only_on_gateway(backup, live[BucketKind.STATE], settings)
+    if newer:
+        say(f"This gateway's copy of the state has {newer:,} changes that the backup lacks.")
+    needs = bool(in_use or newer)
+    report = {"changes": changes, "needs_force": needs, "dry_run": args.dry_run}
+    if args.dry_run:
+        say(f"Nothing was written.{' The restore needs --force.' if needs else ''}")
+        return report
+    if newer and not args.force:
+        raise CommandError(
+            "nothing was written, because the gateways hold the only copy of changes made after "
+            "the backup, and the restore would discard them. To keep them, run `smartgw restore "
+            "--from-gateway`, then restore this file with --only usage. To discard them, pass "
+            "--force"
+        )
+    if in_use and not args.force:
+        raise CommandError(
+            f"nothing was written, because the restore would change live data in "
+            f"{' and '.join(in_use)}. Pass --force to replace it, or choose buckets with --only"
+        )
+    for kind in pending:
+        replicas = args.replicas or max(sources[kind].replicas, settings.state.replicas)
+        try:
+            # A gateway may have recreated the bucket with fewer replicas than it had.
+            existing = live[kind]
+            if existing is not None and existing.replicas < replicas:
+                await client.set_replicas(kind, replicas)
+            await restore_bucket(client, kind, sources[kind], replicas)
+        except BackupError as error:
+            raise CommandError(f"{error}. The restore is incomplete; run it again") from None
+        say(f"{client.name(kind)}: restored and verified")
+    if args.from_gateway and BucketKind.USAGE in pending:
+        say("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
+    return report
+
+
+def _changes_only_on_gateway(
+    backup: "Backup", live: "BucketSnapshot | None", settings: "Settings"
+) -> int:
+    """Return how many changes since a backup survive only in this gateway's copy of the state."""
+    from smartgw.features.backup.archive import BackupError
+    from smartgw.features.backup.restore import newer_changes
+    from smartgw.features.backup.sources import data_of, from_gateway
+
+    # An interrupted restore has already been confirmed.
+    is_resumed = live is not None and RESTORE_KEY in live.records
+    if is_resumed or data_of(BucketKind.STATE, live).records:
+        return 0
+    try:
+        copy = from_gateway(BucketKind.STATE, settings)
+    except BackupError:
+        return 0
+    return newer_changes(backup.buckets[BucketKind.STATE], copy)
+
+
+def _check_keys(backup: "Backup", settings: "Settings") -> None:
+    missing = sorted(backup.required_keys().keys() - local_keys(settings).keys())
+    if missing:
+        raise CommandError(
+            f"nothing was written, because this gateway lacks the encryption key "
+            f"{', '.join(map(ascii, missing))}. Set vault.key_file or vault.second_key_file to "
+            "that key on all gateways, or pass --ignore-missing-keys to do without its secrets"
+        )

@@ -1,0 +1,258 @@
+"""Reads and writes whole buckets, using only the NATS permissions that a gateway has."""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from smartgw.base.settings.load import Settings
+from smartgw.features.backup.archive import BackupError, BucketSnapshot
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.bus import make_bus
+from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.requests import BusRequests, Nobody
+from smartgw.state.watcher import BucketFollower
+from smartgw_hosts.bus.client import BusAway
+
+TIMEOUT: Final = 15.0
+"""Seconds to wait for a connection, a response, or the next record of a bucket."""
+_IN_FLIGHT: Final = 12
+"""Concurrent requests. Twelve of the largest records fit into the connection's 1 MiB buffer."""
+_POLL: Final = 0.02
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class _Collector:
+    """A `follow.BucketSink` that collects the current record of every key."""
+
+    known = ("", 0)
+    holds = 0
+
+    def __init__(self) -> None:
+        self.records: dict[str, KeyValueEntry] = {}
+        self.revision = 0
+        self.complete = False
+
+    def begin(self, sweep: FullSync) -> None:
+        self.records = {}
+        self.revision = 0
+        self.complete = False
+
+    def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
+        self.revision = max(self.revision, entry.revision)
+        if entry.value is None:
+            self.records.pop(entry.key, None)
+        else:
+            self.records[entry.key] = entry
+
+    async def end(self, sweep: FullSync) -> None:
+        self.revision = max(self.revision, sweep.floor)
+
+    def abandon(self) -> None:
+        self.complete = False
+
+    def caught_up(self) -> None:
+        self.complete = True
+
+
+class BucketClient:
+    """A NATS connection with a gateway's credentials. Use `connect` to create one.
+
+    All methods raise BackupError.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._base = settings.state.bucket
+        self.bus = make_bus(settings, "backup", lambda: None, self._on_connection)
+        inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
+        self._requests = BusRequests(self.bus, f"{inbox}.r")
+        # Subscriptions must exist before the connection starts. Gateways may not create consumers
+        # on the usage bucket, which is read key by key instead.
+        self._readers: dict[BucketKind, tuple[BucketFollower, _Collector]] = {}
+        for kind in (BucketKind.STATE, BucketKind.CERTS):
+            collector = _Collector()
+            follower = BucketFollower(
+                self.bus,
+                self._requests,
+                inbox=f"{inbox}.p",
+                bucket=self.name(kind),
+                replicas=settings.state.replicas,
+                taker=collector,
+                reconcile=86_400.0,
+                kind=kind,
+                raw=True,
+            )
+            self._readers[kind] = (follower, collector)
+
+    def _on_connection(self, connected: bool) -> None:
+        if not connected:
+            self._requests.lost()
+            for follower, _ in self._readers.values():
+                follower.disconnected()
+
+    def name(self, kind: BucketKind) -> str:
+        """Return the name of a bucket in this installation."""
+        return kind.bucket(self._base)
+
+    async def info(self, kind: BucketKind) -> Bucket | None:
+        """Return the properties of a bucket, or None if it does not exist."""
+        response = await self._info(kind)
+        return None if response is None else jetstream.bucket_of(response)
+
+    async def create(self, kind: BucketKind, replicas: int, *, after_revision: int) -> None:
+        """Create a bucket unless it exists. Its revisions continue from `after_revision`."""
+        request = jetstream.create_question(self.name(kind), replicas, kind, after_revision)
+        try:
+            await self._call(*request, tolerate=jetstream.IN_USE)
+        except BackupError as error:
+            raise BackupError(
+                f"cannot create the bucket {self.name(kind)} with {replicas} replicas: {error}. "
+                "If there are fewer NATS servers than replicas, pass --replicas"
+            ) from None
+
+    async def set_replicas(self, kind: BucketKind, replicas: int) -> None:
+        """Change the number of NATS servers that store a bucket, if the bucket exists."""
+        if (response := await self._info(kind)) is None:
+            return
+        request = jetstream.update_question(self.name(kind), response, num_replicas=replicas)
+        try:
+            await self._call(*request)
+        except BackupError as error:
+            raise BackupError(
+                f"cannot give the bucket {self.name(kind)} {replicas} replicas: {error}. "
+                "If there are fewer NATS servers than replicas, pass a lower --replicas"
+            ) from None
+
+    async def put(self, kind: BucketKind, key: str, value: bytes, headers: bytes) -> int:
+        """Write a record and return its revision, or 0 if a condition in `headers` failed."""
+        subject = jetstream.subject(self.name(kind), key)
+        response = await self._call(subject, value, headers, tolerate=jetstream.WRONG_SEQUENCE)
+        return 0 if response is None else int(response["seq"])
+
+    async def read(self, kind: BucketKind) -> BucketSnapshot | None:
+        """Return all records of a bucket, or None if it does not exist.
+
+        The snapshot never contains part of an atomic change.
+        """
+        bucket = await self.info(kind)
+        if bucket is None:
+            return None
+        if kind in self._readers:
+            snapshot = await self._read_stream(kind)
+        else:
+            entries = await for_each(lambda key: self._get(kind, key), await self._keys(kind))
+            records = {entry.key: entry for entry in entries if entry is not None}
+            snapshot = BucketSnapshot(records, bucket.revision)
+        return replace(snapshot, replicas=bucket.replicas)
+
+    async def _read_stream(self, kind: BucketKind) -> BucketSnapshot:
+        follower, collector = self._readers[kind]
+        collector.complete = False
+        clock = asyncio.get_running_loop().time
+        follower.start()
+        try:
+            async with asyncio.timeout(TIMEOUT) as timeout:
+                while not collector.complete:
+                    revision = collector.revision
+                    await asyncio.sleep(_POLL)
+                    if collector.revision > revision:
+                        timeout.reschedule(clock() + TIMEOUT)
+            return BucketSnapshot(dict(collector.records), collector.revision)
+        except TimeoutError:
+            reason = self.bus.fault or follower.fault
+            raise BackupError(f"cannot read the bucket {self.name(kind)}: {reason}") from None
+        finally:
+            await follower.stop()
+
+    async def _keys(self, kind: BucketKind) -> list[str]:
+        prefix = jetstream.subject(self.name(kind), "")
+        keys: list[str] = []
+        while True:
+            page = await self._info(kind, subjects_filter=f"{prefix}>", offset=len(keys))
+            if page is None:
+                raise BackupError(f"the bucket {self.name(kind)} was deleted while it was read")
+            subjects = page["state"].get("subjects") or ()
+            keys += (subject.removeprefix(prefix) for subject in subjects)
+            if not subjects or len(keys) >= page.get("total", 0):
+                return keys
+
+    async def _get(self, kind: BucketKind, key: str) -> KeyValueEntry | None:
+        subject = jetstream.direct_question(self.name(kind), key)
+        with self._explained(subject):
+            delivery = await self._requests.ask(subject, timeout=TIMEOUT)
+            return jetstream.direct_entry(key, delivery.payload, delivery.headers)
+
+    async def _info(self, kind: BucketKind, **options: object) -> dict[str, Any] | None:
+        return await self._call(
+            jetstream.bucket_question(self.name(kind)),
+            json.dumps(options).encode(),
+            tolerate=jetstream.NOT_FOUND,
+        )
+
+    async def _call(
+        self,
+        subject: str,
+        payload: bytes,
+        headers: bytes = b"",
+        *,
+        tolerate: int | frozenset[int] = frozenset(),
+    ) -> dict[str, Any] | None:
+        """Send a JetStream request. Return None if it fails with an error code in `tolerate`."""
+        with self._explained(subject):
+            delivery = await self._requests.ask(subject, payload, headers=headers, timeout=TIMEOUT)
+            try:
+                return jetstream.answer(delivery.payload)
+            except JetStreamError as error:
+                if error.code in ({tolerate} if isinstance(tolerate, int) else tolerate):
+                    return None
+                raise
+
+    @contextlib.contextmanager
+    def _explained(self, subject: str) -> Iterator[None]:
+        try:
+            yield
+        except Nobody:
+            raise BackupError(f"no JetStream server handles {subject} (nats-server -js)") from None
+        except BusAway as error:
+            raise BackupError(
+                f"{subject} failed: {self.bus.fault or error}. Check that most NATS servers are "
+                "up, and that the gateway's user has the permissions in infra/nats/nats.conf"
+            ) from None
+        except JetStreamError as error:
+            raise BackupError(f"NATS rejected {subject}: {error}") from None
+
+
+@contextlib.asynccontextmanager
+async def connect(settings: Settings) -> AsyncIterator[BucketClient]:
+    """Connect to the NATS servers in a gateway's settings. Raises BackupError."""
+    try:
+        client = BucketClient(settings)
+    except (OSError, ValueError) as error:
+        raise BackupError(f"cannot load the NATS credentials: {error}") from None
+    await client.bus.start()
+    try:
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                await client.bus.wait_connected()
+        except TimeoutError:
+            servers = ", ".join(client.bus.addresses)
+            raise BackupError(f"cannot connect to NATS at {servers}: {client.bus.fault}") from None
+        yield client
+    finally:
+        await client.bus.stop()
+
+
+async def for_each(request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
+    """Send one request per item, in order and a few at a time, and return the results."""
+    results: list[R] = []
+    remaining = iter(items)
+    while batch := list(islice(remaining, _IN_FLIGHT)):
+        results += await asyncio.gather(*map(request, batch))
+    return results

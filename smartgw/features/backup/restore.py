@@ -1,0 +1,144 @@
+"""Restores a bucket with ordinary writes, because gateways may not delete or replace a stream.
+
+`RESTORE_KEY` is set for the duration. Gateways keep their current state while it is set, and switch
+to the restored state in one step afterward, so an interrupted restore is never served.
+"""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.features.backup.archive import BackupError, BucketSnapshot, Records
+from smartgw.features.backup.client import BucketClient, for_each
+from smartgw.features.backup.sources import data_of
+from smartgw.features.certificates.records import expiry_of
+from smartgw.state import jetstream
+from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
+from smartgw.state.desired import KeyValueEntry
+from smartgw.state.kinds import RecordKind, kind_of
+
+_ATTEMPTS: Final = 5
+_RETRY_SECONDS: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """The records to add and to overwrite, and the live records to delete."""
+
+    add: list[KeyValueEntry]
+    overwrite: list[KeyValueEntry]
+    delete: list[KeyValueEntry]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the bucket already has the contents of the backup."""
+        return not (self.add or self.overwrite or self.delete)
+
+
+def plan_restore(kind: BucketKind, wanted: Records, live: Records) -> RestorePlan:
+    """Compare a backup with the live data of a bucket.
+
+    The shared state becomes exactly that of the backup. Certificates and usage are merged, because
+    nobody wants an older certificate or a lower count back.
+    """
+    plan = RestorePlan(add=[], overwrite=[], delete=[])
+    for key, entry in wanted.items():
+        current = live.get(key)
+        if current is None:
+            plan.add.append(entry)
+        elif current.value != entry.value and not _keeps_live(kind, current, entry):
+            plan.overwrite.append(entry)
+    if kind is BucketKind.STATE:
+        plan.delete.extend(entry for key, entry in live.items() if key not in wanted)
+    return plan
+
+
+def _keeps_live(kind: BucketKind, live: KeyValueEntry, wanted: KeyValueEntry) -> bool:
+    if kind is BucketKind.CERTS:
+        expiry = expiry_of(live)
+        return expiry is not None and expiry >= (expiry_of(wanted) or 0)
+    return kind is BucketKind.USAGE
+
+
+def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None) -> bool:
+    """Return whether a plan changes live data. Finishing an interrupted restore does not."""
+    if live is None or RESTORE_KEY in live.records:
+        return False
+    # Adding to a state that is in use can bring back a deleted key or enrollment.
+    adds_to_live = kind is BucketKind.STATE and plan.add and data_of(kind, live).records
+    return bool(plan.overwrite or plan.delete or adds_to_live)
+
+
+def newer_changes(backup: BucketSnapshot, copy: BucketSnapshot) -> int:
+    """Return how many records of a gateway's copy of the state have changed since a backup."""
+    if not copy.records:
+        return 0
+    written = max((entry.time for entry in backup.records.values()), default=0.0)
+    # Revisions start over in a recreated bucket, and a deletion leaves no time behind.
+    is_newer = copy.revision > backup.revision or any(
+        entry.time > written for entry in copy.records.values()
+    )
+    plan = plan_restore(BucketKind.STATE, backup.records, copy.records)
+    return len(plan.add) + len(plan.overwrite) + len(plan.delete) if is_newer else 0
+
+
+async def restore_bucket(
+    client: BucketClient, kind: BucketKind, snapshot: BucketSnapshot, replicas: int
+) -> None:
+    """Write a snapshot to a bucket, and read the bucket back to verify it.
+
+    Args:
+        replicas: The replica count, if the bucket has to be created.
+
+    Raises:
+        BackupError: The restore is incomplete. Running it again finishes it.
+    """
+    name = client.name(kind)
+    bucket = await client.info(kind)
+    if bucket is None:
+        await client.create(kind, replicas, after_revision=snapshot.revision)
+    elif bucket.writes != jetstream.subject(name, ""):
+        raise BackupError(f"the bucket {name} is a mirror; restore it at a gateway of its origin")
+    marker = await client.put(kind, RESTORE_KEY, b"{}", jetstream.put_headers(jetstream.ROLLUP))
+    removal = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP)
+    if kind is BucketKind.USAGE:
+        # The deletion also keeps gateways that notice the loss only now from reporting it.
+        await client.put(kind, LOST_KEY, b"", removal)
+    # A gateway's write may have been in flight when the marker was set, so compare until it holds.
+    for attempt in range(_ATTEMPTS):
+        live = await client.read(kind)
+        if live is None:
+            raise BackupError(f"the bucket {name} was deleted during the restore")
+        owner = live.records.get(RESTORE_KEY)
+        if owner is not None and owner.revision > marker:
+            raise BackupError(f"another restore has taken over the bucket {name}")
+        current = data_of(kind, live).records
+        plan = plan_restore(kind, snapshot.records, current)
+        if plan.is_empty:
+            break
+        await _apply(client, kind, plan, current)
+        await asyncio.sleep(attempt * _RETRY_SECONDS)
+    else:
+        raise BackupError(f"the bucket {name} still differs from the backup after it was written")
+    done = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP, of_key=marker)
+    if not await client.put(kind, RESTORE_KEY, b"", done):
+        raise BackupError(f"another restore has taken over the bucket {name}")
+
+
+async def _apply(client: BucketClient, kind: BucketKind, plan: RestorePlan, live: Records) -> None:
+    def history(key: str) -> dict[str, str]:
+        fields = jetstream.history_fields(live[key].revision if key in live else 0, None)
+        # As in ordinary writes, a secret's earlier versions are not kept.
+        return fields | jetstream.ROLLUP if kind_of(key) == RecordKind.SECRETS else fields
+
+    async def write(entry: KeyValueEntry) -> None:
+        headers = jetstream.put_headers(history(entry.key), jetstream.written_at(entry.time))
+        await client.put(kind, entry.key, entry.value or b"", headers)
+
+    async def delete(entry: KeyValueEntry) -> None:
+        headers = jetstream.put_headers(jetstream.DELETION, history(entry.key))
+        await client.put(kind, entry.key, b"", headers)
+
+    await for_each(delete, plan.delete)
+    # The order of revisions decides which of two apps gets a contested name.
+    await for_each(write, sorted([*plan.add, *plan.overwrite], key=lambda entry: entry.revision))

@@ -1,0 +1,116 @@
+"""Creates a backup from the buckets in NATS, or from a gateway's own copies in `state.dir`."""
+
+import contextlib
+import sqlite3
+import time
+from dataclasses import replace
+
+from smartgw.base.settings.load import Settings
+from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
+from smartgw.features.backup.client import BucketClient
+from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
+from smartgw.state.desired import KeyValueEntry, Stored
+from smartgw.state.disk import cache as last_desired
+from smartgw.state.disk.bundle import HighestSeen
+from smartgw.state.disk.folder import BundleFolder
+from smartgw.state.disk.signed import SnapshotRefused
+from smartgw.state.kinds import encode
+from smartgw.state.side_bucket_file import FILE, RecordReader
+from smartgw_hosts.keyfile import KeyFileError
+
+
+def data_of(kind: BucketKind, snapshot: BucketSnapshot | None) -> BucketSnapshot:
+    """Return a snapshot without the records that do not belong in a backup."""
+    if snapshot is None:
+        return BucketSnapshot({})
+    # A backup does not record which entries were written in one batch.
+    records = {
+        key: replace(entry, commit=0) if entry.commit else entry
+        for key, entry in snapshot.records.items()
+        if kind.is_data(key)
+    }
+    return BucketSnapshot(records, snapshot.revision, snapshot.replicas)
+
+
+def needs_restore(kind: BucketKind, live: BucketSnapshot | None) -> bool:
+    """Return whether a bucket is missing, has no data, or is marked as incomplete."""
+    return is_incomplete(live) or not data_of(kind, live).records
+
+
+def is_incomplete(live: BucketSnapshot | None) -> bool:
+    """Return whether a bucket is marked as lost or as being restored."""
+    return live is not None and (RESTORE_KEY in live.records or LOST_KEY in live.records)
+
+
+async def from_nats(client: BucketClient, settings: Settings) -> Backup:
+    """Read every durable bucket.
+
+    Raises:
+        BackupError: NATS is unavailable, or a bucket is lost. A scheduled backup must not replace
+            the last good file with an empty one.
+    """
+    created = time.time()
+    buckets = {}
+    for kind in DURABLE:
+        live = await client.read(kind)
+        if _is_lost(kind, live, settings):
+            raise BackupError(
+                f"the bucket {client.name(kind)} is missing or incomplete, so no backup was "
+                "written. Run `smartgw restore FILE` or `smartgw restore --from-gateway` first"
+            )
+        buckets[kind] = data_of(kind, live)
+    return Backup(created, buckets)
+
+
+def _is_lost(kind: BucketKind, live: BucketSnapshot | None, settings: Settings) -> bool:
+    if is_incomplete(live):
+        return True
+    if data_of(kind, live).records:
+        return False
+    in_use = kind is BucketKind.STATE or (kind is BucketKind.CERTS and settings.certs.authorities)
+    if not in_use:
+        return False
+    with contextlib.suppress(BackupError):
+        return live is None or bool(from_gateway(kind, settings).records)
+    return False
+
+
+def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
+    """Read this gateway's copy of a bucket without changing it. The gateway may be running.
+
+    Gateways have no copy of past usage, so that snapshot is empty.
+
+    Raises:
+        BackupError: There is no usable copy.
+    """
+    directory = settings.state.dir
+    if kind is BucketKind.USAGE or (kind is BucketKind.CERTS and not settings.certs.authorities):
+        return BucketSnapshot({})
+    advice = "Run the command on another gateway's machine, or restore a backup file"
+    if directory is None:
+        raise BackupError(f"this gateway keeps no copy on disk, as state.dir is not set. {advice}")
+    try:
+        if kind is BucketKind.CERTS:
+            with contextlib.closing(RecordReader(directory / FILE)) as reader:
+                entries = reader.entries()
+            revision = max((entry.revision for entry in entries), default=0)
+        else:
+            files = BundleFolder(directory, settings.identity.seed_file)
+            bundle, changes = files.read_files()
+            key = files.identity().public_key
+            state = last_desired.read(bundle, changes, HighestSeen(), settings.cluster, key).desired
+            entries = [
+                KeyValueEntry(
+                    key=name,
+                    value=encode(stored.record) if isinstance(stored, Stored) else stored.value,
+                    revision=stored.revision,
+                    time=stored.time,
+                )
+                for name, stored in state.records.items()
+            ]
+            revision = state.revision
+    except (OSError, sqlite3.Error, SnapshotRefused, KeyFileError) as error:
+        raise BackupError(
+            f"cannot read the copy of the {kind.label} bucket in {directory}: {error}. {advice}"
+        ) from None
+    return data_of(kind, BucketSnapshot({entry.key: entry for entry in entries}, revision))

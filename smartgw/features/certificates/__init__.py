@@ -1,0 +1,1 @@
+"""TLS certificates: uploaded files, ACME orders and renewal."""

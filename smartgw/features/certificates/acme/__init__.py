@@ -1,0 +1,1 @@
+"""Orders and renews certificates through ACME (RFC 8555)."""

@@ -1,0 +1,169 @@
+"""The certificate authorities: public ones by ACME, and a private one for other names (9.1, 9.5).
+
+All gateways share one account key. A lost key is not replaced automatically, because the CAA
+records of tenants may name the account.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from smartgw.base.settings.load import Settings
+from smartgw.base.vault import Locked, Vault
+from smartgw.features.certificates.acme.order_lease import in_thread
+from smartgw.features.certificates.records import ACCOUNT, decode, encode, root_key
+from smartgw.features.domains.names import SPECIAL_USE
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.side_bucket import RecordBucket
+from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
+from smartgw_certs.local import LocalAuthority, new_authority, read_authority
+
+LOCAL: Final = "local"
+KNOWN: Final = {"letsencrypt": "https://acme-v02.api.letsencrypt.org/directory"}
+_UNSIGNED: Final = SPECIAL_USE | {"test", "example"}
+"""Below these no public authority signs (RFC 6761)."""
+
+
+_AGAIN: Final = 20.0
+_CONTACT_RETRY: Final = 3_600.0
+_SOON: Final = 0.05
+
+_log = logging.getLogger(__name__)
+
+
+class Authorities:
+    """The authorities in `certs.authorities`."""
+
+    def __init__(
+        self,
+        settings: Callable[[], Settings],
+        bucket: RecordBucket,
+        vault: Vault,
+        wall: Callable[[], float],
+    ) -> None:
+        self._settings = settings
+        self._bucket, self._vault, self._wall = bucket, vault, wall
+        self._making = asyncio.Lock()
+        self._accounts: dict[str, Account] = {}
+        self._account_key = b""
+
+    def names(self, name: str) -> tuple[str, ...]:
+        """Return the authorities that may sign for a hostname, in order of preference."""
+        named, top = self._settings().certs.authorities, name.rpartition(".")[2]
+        public = all(authority in KNOWN or authority == LOCAL for authority in named)
+        # An authority within a company may sign any name that leads to more than one machine.
+        return (LOCAL,) if top == "localhost" or (public and top in _UNSIGNED) else named
+
+    async def account(self, authority: str) -> Account:
+        """Return the account with an authority. Raises StateUnavailable, Locked."""
+        key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
+        if key[0] != self._account_key:
+            # A restore can bring back an earlier account.
+            self._account_key = key[0]
+            self._accounts.clear()
+        account = self._accounts.get(authority)
+        if account is None or account.contact != self._settings().certs.contact:
+            url = KNOWN.get(authority, authority)
+            certs = self._settings().certs
+            named = (one for one in certs.external_accounts if one.authority == authority)
+            external = next(
+                (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
+                None,
+            )
+            account = Account(url, key[0], certs.authority_ca, external, certs.contact)
+            self._accounts[authority] = account
+        return account
+
+    async def register(self) -> None:
+        """Create the accounts with all authorities, because CAA records may have to name them
+        before an order, and bring their contact addresses up to date.
+        """
+        authorities = self._settings().certs.authorities
+        await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
+
+    async def _register(self, authority: str) -> None:
+        while True:
+            try:
+                account = await self.account(authority)
+                await in_thread(account.ask)
+                break
+            except (OrderFailed, StateUnavailable, Locked) as error:
+                _log.info("certificates: no account with %s yet: %s", authority, error)
+                await asyncio.sleep(_AGAIN)
+        while account.contact is not None:
+            try:
+                if await in_thread(account.update_contact):
+                    _log.info("certificates: sent certs.contact to %s", authority)
+                return
+            except OrderFailed as error:
+                _log.warning("certificates: cannot set certs.contact at %s: %s", authority, error)
+                await asyncio.sleep(_CONTACT_RETRY)
+
+    async def own(self, name: str) -> LocalAuthority:
+        """Return the private authority that may sign for a hostname.
+
+        Raises StateUnavailable, Locked.
+        """
+        domain = self._domain_of(name)
+
+        def make() -> tuple[bytes, dict[str, str]]:
+            made = new_authority(f"Smart Gateway for {domain}", domain, self._wall())
+            return made.key, {"root": made.root.decode()}
+
+        return _checked(domain, *await self._secret(root_key(domain), make))
+
+    def urls(self) -> dict[str, str]:
+        """Return the URL of the account with each authority that was used since the start."""
+        known = ((name, account.facts) for name, account in self._accounts.items())
+        return {name: facts.account for name, facts in known if facts is not None}
+
+    def roots(self, name: str | None) -> dict[str, str]:
+        """Return private root certificates in PEM, by their domain.
+
+        With a hostname, return only the root that signs for it. Else those of the base domains.
+        """
+        found = {}
+        for domain in self._settings().base_domains if name is None else [self._domain_of(name)]:
+            entry = self._bucket.records.get(root_key(domain))
+            if entry is not None and entry.value is not None:
+                with contextlib.suppress(Locked):
+                    own = _checked(domain, *self._open(root_key(domain), entry.value))
+                    found[domain] = own.root.decode()
+        return found
+
+    def _domain_of(self, name: str) -> str:
+        bases = self._settings().base_domains
+        return next((base for base in bases if f".{name}".endswith(f".{base}")), name)
+
+    async def _secret(
+        self, record: str, make: Callable[[], tuple[bytes, dict[str, str]]]
+    ) -> tuple[bytes, dict[str, str]]:
+        """Return the secret and the other members of a record. The first gateway creates it."""
+        async with self._making:
+            if self._bucket.records.get(record) is None:
+                secret, members = make()
+                sealed = self._vault.seal(record, secret)
+                with contextlib.suppress(Conflict):  # another gateway was first
+                    await self._bucket.write(record, encode({**members, "key": sealed}), 0)
+                    return secret, members
+            while (entry := self._bucket.records.get(record)) is None:  # noqa: ASYNC110 - of others
+                await asyncio.sleep(_SOON)
+        return self._open(record, entry.value or b"{}")
+
+    def _open(self, record: str, value: bytes) -> tuple[bytes, dict[str, str]]:
+        """Raises Locked."""
+        try:
+            members = decode(value)
+        except ValueError as error:
+            raise Locked(f"altered: {error}") from None
+        return self._vault.open(record, str(members.pop("key", ""))), members
+
+
+def _checked(domain: str, key: bytes, members: dict[str, str]) -> LocalAuthority:
+    """Return the private authority. Raises Locked if its root was replaced without its key."""
+    try:
+        return read_authority(str(members.get("root")).encode(), key)
+    except ValueError as error:
+        raise Locked(f"the authority for {domain} was altered: {error}") from None

@@ -1,0 +1,222 @@
+"""Knows when all gateways give an authority the same answer, and what other clusters see (9.2,
+9.3).
+
+Each gateway writes to the bucket which revision all its processes serve. The gateway with an order
+waits for the others.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import asdict, dataclass, field, replace
+from hashlib import blake2b
+from typing import Final
+
+from smartgw.features.certificates.records import decode, encode
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.side_bucket import RecordBucket
+from smartgw_hosts.tasks import end
+
+GATEWAYS: Final = "gateways"
+PATIENCE: Final = 10.0
+"""Seconds for a gateway that does not answer; the next orders do not wait for it."""
+PRESENT: Final = 6 * 3_600.0
+"""Seconds between two writes of a gateway without orders; after two it is gone."""
+MOST_LOOKS: Final = 100
+"""Looks under way at once, and results that are kept."""
+_FORGOTTEN: Final = 7 * 86_400.0
+"""Seconds after its last write until a gateway's record is deleted."""
+_STEP: Final = 0.02
+
+_log = logging.getLogger(__name__)
+
+Look = Callable[[str, str, str], Awaitable[str]]
+"""Looks at a hostname for a token's answer; returns what is wrong, empty if it is there."""
+
+
+@dataclass(frozen=True, slots=True)
+class Witness:
+    """The report of one gateway.
+
+    Attributes:
+        shows: revision of the bucket that all its processes serve.
+        seen: the result of a check for another cluster, by token; empty if there was no error.
+        seals: id of the key with which it encrypts secrets.
+    """
+
+    cluster: str
+    gateway: str
+    shows: int = 0
+    seen: dict[str, str] = field(default_factory=dict)
+    seals: str = ""
+
+
+class Witnesses:
+    """The reports of all gateways.
+
+    `shown` returns a check of whether all processes of this gateway have the changes made before
+    that call.
+    """
+
+    def __init__(
+        self,
+        bucket: RecordBucket,
+        own: Witness,
+        shown: Callable[[], Callable[[], bool]],
+        look: Look,
+    ) -> None:
+        self._bucket, self._shown, self._look = bucket, shown, look
+        self._own, self._key = own, _key(own.gateway)
+        self._others: dict[str, tuple[float, Witness]] = {}
+        self._silent: set[str] = set()
+        self._looks: set[asyncio.Task[None]] = set()
+        self._wake, self._heard = asyncio.Event(), asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start to report for this gateway."""
+        self._task = asyncio.create_task(self._run(), name="certificate witness")
+
+    async def stop(self) -> None:
+        """Stop reporting."""
+        await end(*self._looks, self._task)
+
+    def changed(self, key: str) -> None:
+        """Process the report of another gateway."""
+        entry = self._bucket.records.get(key)
+        self._others.pop(key, None)
+        self._silent.discard(key)
+        if key == self._key and entry is None:
+            # The bucket was restored. Without this record, no gateway would wait for this one.
+            self.confirm(self._bucket.known[1])
+        if key != self._key and entry is not None and entry.value is not None:
+            try:
+                self._others[key] = entry.time, Witness(**decode(entry.value))
+            except (ValueError, TypeError) as error:
+                _log.error("certificates: what a gateway says of itself is ignored: %s", error)
+        self._heard.set()
+
+    def confirm(self, revision: int) -> None:
+        """Report soon that this gateway serves a revision, because another one waits for it."""
+        # A bucket that was made anew counts from 1 again.
+        shows = min(self._own.shows, self._bucket.known[1])
+        self._own = replace(self._own, shows=max(shows, revision))
+        self._wake.set()
+
+    def look(self, holder: str, name: str, token: str, answer: str) -> None:
+        """Check for a gateway of another cluster whether a hostname leads here."""
+        asking = self._others.get(_key(holder))
+        if asking is None or asking[1].cluster == self._own.cluster:
+            return
+
+        async def see() -> None:
+            found = await self._look(name, token, answer)
+            seen = {**self._own.seen, token: found}
+            self._own = replace(self._own, seen=dict([*seen.items()][-MOST_LOOKS:]))
+            self._wake.set()
+
+        if len(self._looks) < MOST_LOOKS and token not in self._own.seen:
+            task = asyncio.create_task(see(), name="certificate look")
+            self._looks.add(task)
+            task.add_done_callback(self._looks.discard)
+
+    def share(self, key: str) -> float:
+        """Return a number in [0, 1) that depends on the key and the gateway."""
+        return _share(self._own.gateway, key)
+
+    def is_ours(self, key: str) -> bool:
+        """Return whether this gateway does a task that only one should do."""
+        there = [_share(one.gateway, key) for _, one in self._there()]
+        return self.share(key) >= max(there, default=0.0)
+
+    def seal_otherwise(self) -> bool:
+        """Return whether a gateway encrypts secrets with another key than this one."""
+        return any(one.seals != self._own.seals for _, one in self._there())
+
+    async def agree(self, revision: int) -> None:
+        """Wait until all gateways serve this revision of the bucket."""
+        while self._bucket.known[1] < revision:  # noqa: ASYNC110 - another task reads it
+            await asyncio.sleep(_STEP)
+        await self._all_show()
+
+        def late() -> list[str]:
+            return [key for key, one in self._there() if one.shows < revision]
+
+        await self._until(lambda: not late(), PATIENCE)
+        self._silent.update(late())
+
+    async def fault_elsewhere(self, token: str, clusters: int) -> str:
+        """Return an error that other clusters see at a hostname, or "".
+
+        It is "" if `clusters` of them, or all that exist, see no error.
+        """
+        there = {one.cluster for _, one in self._there()} - {self._own.cluster}
+        enough = min(clusters, len(there))
+
+        def found() -> dict[str, str]:
+            seen = dict.fromkeys(there, "it did not look in time")
+            for _, one in self._there():
+                # One gateway of a cluster that gets there is enough.
+                if token in one.seen and seen.get(one.cluster):
+                    seen[one.cluster] = one.seen[token]
+            return seen
+
+        def decided() -> bool:
+            return [*found().values()].count("") >= enough or all(
+                token in one.seen for _, one in self._there() if one.cluster in there
+            )
+
+        await self._until(decided, PATIENCE)
+        if [*found().values()].count("") >= enough:
+            return ""
+        return next(f"{fault} (from {cluster})" for cluster, fault in found().items() if fault)
+
+    def _there(self) -> Iterator[tuple[str, Witness]]:
+        since = time.time() - 2 * PRESENT
+        for key, (at, one) in self._others.items():
+            if at > since and key not in self._silent:
+                yield key, one
+
+    async def _all_show(self) -> None:
+        """Wait until all processes of this gateway know what it knows of the bucket."""
+        shown = self._shown()
+        while not shown():  # noqa: ASYNC110 - other processes have no event to wait for
+            await asyncio.sleep(_STEP)
+
+    async def _until(self, done: Callable[[], bool], seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not done():
+                    self._heard.clear()
+                    await self._heard.wait()
+
+    async def _run(self) -> None:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PRESENT):
+                    await self._wake.wait()
+            self._wake.clear()
+            own = self._own
+            await self._all_show()
+            entry = self._bucket.records.get(self._key)
+            try:
+                revision = 0 if entry is None else entry.revision
+                await self._bucket.write(self._key, encode(asdict(own)), revision)
+                gone = time.time() - _FORGOTTEN
+                for key in [key for key, (at, _) in self._others.items() if at < gone]:
+                    await self._bucket.write(key, None, self._bucket.revision(key))
+            except (Conflict, StateUnavailable):
+                # Our last write has not come back yet, or the bus is away.
+                await asyncio.sleep(10 * _STEP)
+                self._wake.set()
+
+
+def _key(gateway: str) -> str:
+    return f"{GATEWAYS}.{gateway.encode().hex()}"
+
+
+def _share(gateway: str, key: str) -> float:
+    digest = blake2b(f"{gateway}\0{key}".encode(), digest_size=4).digest()
+    return int.from_bytes(digest, "big") / 2**32

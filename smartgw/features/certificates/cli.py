@@ -1,0 +1,135 @@
+"""`smartgw certs`: shows the certificates that gateways order, and the obstacles."""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import table, tell
+from smartgw.cli.parser import argument
+from smartgw.cli.suggest import did_you_mean
+
+HELP = "certificates that the gateways order: list, show, renew, replace, root"
+EXAMPLES = f"""\
+Without an action the certificates are listed. Gateways order and renew them by themselves, from
+the authorities that certs.authorities names.
+
+{WHERE}
+examples:
+  smartgw certs
+  smartgw certs show shop.example.com         why there is none, and when the next attempt is
+  smartgw certs renew smart-app.example       a new key, at once
+  smartgw certs replace shop.example.com --certificate shop.pem --key shop.key
+                                              one of your own, at all gateways
+  smartgw certs root > root.pem               the root of your own authority
+  smartgw certs account                       what CAA records name
+"""
+_PATH = "/api/v3/certificates"
+
+
+ARGUMENTS = GATEWAY
+_NAME = argument("name", metavar="HOSTNAME")
+ACTIONS = {
+    "list": action("all certificates"),
+    "show": action("one certificate, and why there is no newer one", _NAME),
+    "renew": action("order a new one now", _NAME),
+    "replace": action(
+        "have all gateways serve one of your own",
+        _NAME,
+        argument(
+            "--certificate", metavar="FILE", type=Path, required=True, help="PEM, with its chain"
+        ),
+        argument("--key", metavar="FILE", type=Path, required=True, help="PEM"),
+    ),
+    "root": action(
+        "the root of your own authority, in PEM",
+        argument("name", metavar="HOSTNAME", nargs="?", help="default: the base domains"),
+    ),
+    "account": action("the accounts with authorities"),
+}
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.action in ("renew", "replace"):
+        path = f"{_PATH}/{quote(args.name, safe='')}"
+        if args.action == "renew":
+            done(ask_any(gateways, "POST", f"{path}/renew")[1], (204,))
+            text = f"a new certificate is ordered; smartgw certs show {args.name}"
+        else:
+            files = {"certificate": _text(args.certificate), "key": _text(args.key)}
+            done(ask_any(gateways, "PUT", path, files)[1], (204,))
+            text = f"all gateways serve this certificate for {args.name}"
+        tell({"name": args.name, "action": args.action}, [text], as_json=args.json)
+        return 0
+    path = root_path(args.name) if args.action == "root" and args.name else _PATH
+    found = done(ask_any(gateways, "GET", path)[1])
+    if args.action == "show":
+        found = _one(found["certificates"], args.name)
+    elif args.action == "root" and args.name and not found["roots"]:
+        raise CommandError(f"no root of your own signs for {args.name}; see: smartgw certs")
+    tell(found, _lines(args.action, found), as_json=args.json)
+    return 0
+
+
+def root_path(name: str) -> str:
+    """Return where the API has the private root that signs for a hostname."""
+    return f"{_PATH}?root_of={quote(name, safe='')}"
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="ascii")
+    except (OSError, ValueError) as error:
+        raise CommandError(f"{path}: cannot be read ({error})") from None
+
+
+def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
+    match action:
+        case "root":
+            if not found["roots"]:
+                remedy = 'write authorities = ["local"] under [certs], or name a HOSTNAME'
+                raise CommandError(f"the base domains have none; {remedy}")
+            yield from "".join(found["roots"].values()).splitlines()
+        case "account":
+            yield from map("  ".join, sorted(found["accounts"].items()))
+        case "show":
+            yield from _told(found)
+        case _:
+            rows = [_row(one) for one in found["certificates"]]
+            yield from table([["NAME", "STATE", "ENDS", "NEXT", "REASON"], *rows])
+            if (left := found.get("second_key_secrets")) is not None:
+                yield f"\n{left or 'no'} secrets need vault.second_key_file"
+
+
+def _one(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, Any]:
+    for one in certificates:
+        if name.lower() in (one["name"], *one["names"]):
+            return one
+    there = [str(one["name"]) for one in certificates]
+    raise CommandError(f"no certificate is ordered for {name}{did_you_mean(name, there)}")
+
+
+def _row(one: Mapping[str, Any]) -> list[str]:
+    return [str(one[key] or "-") for key in ("name", "state", "not_after", "next_at", "reason")]
+
+
+def _told(one: Mapping[str, Any]) -> Iterator[str]:
+    for label, value in (
+        ("for", ", ".join(one["names"])),
+        ("app", one["app_id"]),
+        ("state", one["state"]),
+        ("brought", "by an operator" if one["by_operator"] else None),
+        ("ends", one["not_after"]),
+        ("next", one["next_at"]),
+        ("ordered by", one["gateway"]),
+        ("failures", one["failures"]),
+        ("reason", one["reason"]),
+        ("since", one["since"]),
+        ("remedy", one["hint"]),
+    ):
+        if value:
+            yield f"{label:<12}{value}"

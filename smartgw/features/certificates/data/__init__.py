@@ -1,0 +1,1 @@
+"""Worker-side code: selects the certificate for a TLS handshake."""

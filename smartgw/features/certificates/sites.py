@@ -1,0 +1,107 @@
+"""Determines the certificates that the gateways need, and their proofs (contract 9.1, 9.2).
+
+The names in TLS handshakes have no influence.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from smartgw.features.domains.names import WILDCARD, proven_at
+from smartgw.features.domains.proofs import DomainProof, delegation_target
+from smartgw.features.domains.records import DomainClaim
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired, app_of_claim
+from smartgw.state.kinds import app_key
+from smartgw_certs.admission import Way
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A certificate that is needed.
+
+    Attributes:
+        names: its hostnames. The first one identifies it.
+        app_id: its app, None for the gateways' own names.
+        shown_at: name of the TXT record if a tenant delegated it, otherwise None.
+    """
+
+    names: tuple[str, ...]
+    way: Way
+    app_id: str | None = None
+    shown_at: str | None = None
+
+
+def own_sites(base_domains: Sequence[str], hostnames: Sequence[str]) -> Iterator[Site]:
+    """Yield the certificates for the gateways: base domains with their wildcards, and other
+    hostnames.
+    """
+    for base in base_domains:
+        yield Site((base, f"{WILDCARD}{base}"), Way.DNS)
+    for name in hostnames:
+        if name.partition(".")[2] not in base_domains:
+            yield Site((name,), Way.HTTP)
+
+
+class TenantSites:
+    """The certificates for apps, by their first name.
+
+    Pass each changed app and domain. The result are the affected names.
+    """
+
+    def __init__(self) -> None:
+        self.sites: dict[str, Site] = {}
+        self._of: dict[str, tuple[str, ...]] = {}
+        self._claims: dict[str, dict[str, str]] = {}
+
+    def follow_domain(self, desired: Desired, key: str, base: str) -> Collection[str]:
+        """Apply a change of the domain whose record has this key."""
+        stored = desired.stored(key)
+        claim = None if stored is None else stored.record
+        served = isinstance(claim, DomainClaim) and claim.served
+        if not served or not isinstance(claim, DomainClaim):
+            self._claims.get(app_of_claim(key), {}).pop(key, None)
+            return self._put(key, [])
+        self._claims.setdefault(claim.app_id, {})[key] = base
+        internal = desired.is_internal(claim.app_id)
+        return self._put(key, [] if internal else [_of_claim(claim, base)])
+
+    def follow_app(self, desired: Desired, app_id: str) -> Collection[str]:
+        """Apply a change of an app. No certificate names an internal one (14.3)."""
+        app = desired.app(app_id)
+        named = app is not None and not desired.is_internal(app_id)
+        hostnames = desired.names(app)[1] if app is not None and named else ()
+        vouched = [Site((name,), Way.HTTP, app_id) for name in hostnames]
+        changed = self._put(app_key(app_id), vouched)
+        for key, base in [*self._claims.get(app_id, {}).items()]:
+            changed.update(self.follow_domain(desired, key, base))
+        return changed
+
+    def _put(self, key: str, sites: Sequence[Site]) -> set[str]:
+        before = self._of.pop(key, ())
+        names = {site.names[0]: site for site in sites}
+        changed = {name for name in before if name not in names}
+        for name in changed:
+            self.sites.pop(name, None)
+        for name, site in names.items():
+            if self.sites.get(name) != site:
+                self.sites[name] = site
+                changed.add(name)
+        if names:
+            self._of[key] = tuple(names)
+        return changed
+
+
+def is_retired(site: Site, desired: Desired) -> bool:
+    """Return whether the app was deleted or never existed."""
+    if site.app_id is None:
+        return False
+    app = desired.app(site.app_id)
+    return app is None or app.state is AppState.RETIRED
+
+
+def _of_claim(claim: DomainClaim, base: str) -> Site:
+    if claim.proof is DomainProof.DELEGATION:
+        target = delegation_target(claim.token, base)
+        return Site((claim.domain,), Way.DNS, claim.app_id, target)
+    way = Way.DNS if claim.domain != proven_at(claim.domain) else Way.HTTP
+    return Site((claim.domain,), way, claim.app_id)

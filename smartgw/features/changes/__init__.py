@@ -1,0 +1,1 @@
+"""Declarative changes: apply, diff, history and rollback."""

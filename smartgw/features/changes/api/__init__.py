@@ -1,0 +1,1 @@
+"""API operations for applying changes and reading their history."""

@@ -1,0 +1,485 @@
+"""The API's operations that store many records as one, and undo that (contract 16.2, 16.14)."""
+
+import json
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from hashlib import sha256
+from typing import Any, Final
+
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+    validated,
+)
+from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
+from smartgw.control.api.responses import ApiError, BadBody
+from smartgw.control.api.tenant_admission import TenantExecutor
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.events import named
+from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
+from smartgw.features.apps.api.rules import advice_for, read_body
+from smartgw.features.apps.rule_records import rules_key
+from smartgw.features.changes.api.deletions import Deletions
+from smartgw.features.changes.api.document import (
+    ChangeDocument,
+    content_in,
+    key_named,
+    name_of,
+    pointer_to,
+    read_document,
+)
+from smartgw.features.changes.api.names import authorize_names
+from smartgw.features.changes.api.pruning import (
+    assignments_for_apply,
+    assignments_for_rollback,
+    find_orphans,
+    may_have_changed_zones,
+    stale_keys,
+    takeover_advice,
+)
+from smartgw.features.changes.api.rights import authorise, sees_past, sees_record
+from smartgw.features.changes.api.zones import ZoneResults, apply_zones
+from smartgw.features.changes.history import Content, PastRecord, past_change
+from smartgw.features.changes.managers import Assignments, Inventories, Manager, is_live
+from smartgw.features.dns.api.zones import ZonesApi
+from smartgw.features.dns.records import is_inventory
+from smartgw.features.domains.records import DomainClaim, claim_of_key
+from smartgw.features.rollouts.api import RolloutsApi
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import (
+    MAX_CHANGE,
+    ChangeRefused,
+    Committed,
+    Conflict,
+    DurableState,
+    NameTaken,
+    StateUnavailable,
+    authorship,
+    note_standing,
+)
+from smartgw.state.kinds import App, encode
+
+MAX_BYTES: Final = 8 << 20
+_ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
+_STORED = ResponseSpec(200, "Stored, or the same as before, or a dry run.", AppliedChange)
+_REFUSED = ResponseSpec(409, "It does not fit the state. Nothing of it is stored.", models.Error)
+_AWAY = ResponseSpec(503, "The change cannot be stored now.", models.Error)
+
+APPLY = Operation(
+    "apply_change",
+    "POST",
+    "/api/v3/changes",
+    "Write and delete many records as one",
+    "JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `domains`, "
+    "`zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as "
+    "`apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up "
+    "to 1,000 records come into force together, or none of them is stored. Zones are stored "
+    "first, one at a time, after the whole change has been validated.",
+    "changes",
+    Access.SERVICE,
+    (_STORED, _REFUSED, _AWAY),
+    takes=("application/json", "application/toml"),
+    most=MAX_BYTES,
+    about=About.TENANTS,
+    dry_runs=True,
+)
+ROLL_BACK = Operation(
+    "roll_back",
+    "POST",
+    "/api/v3/rollbacks",
+    "Undo a change",
+    "Its records become what they were before it, in a new change. If one of them was changed "
+    "since, this is 409 `changed_since`, unless `force` is set.",
+    "changes",
+    Access.SERVICE,
+    (_STORED, ResponseSpec(404, "No such change is kept.", models.Error), _REFUSED, _AWAY),
+    body=RollbackWrite,
+    about=About.TENANTS,
+    dry_runs=True,
+)
+
+
+@dataclass(slots=True)
+class _Planned:
+    """A change, resolved against the state to which it is applied.
+
+    Attributes:
+        document: The records to write and delete, including the pruned ones.
+        assignments: The managers that records have afterward.
+        orphans: The keys of the manager's records that the caller omitted and did not prune.
+        advice: Warnings for the caller.
+    """
+
+    document: ChangeDocument
+    assignments: Assignments
+    orphans: Sequence[str] = ()
+    advice: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """A change that was stored or, in a dry run, validated."""
+
+    planned: _Planned
+    committed: Committed
+    rollout: dict[str, Any] | None
+
+
+class ApplyApi:
+    """The operations are in `bounds`."""
+
+    def __init__(
+        self, gateway: GatewayView, audit: Audit, deletions: Deletions, zones: ZonesApi
+    ) -> None:
+        self._gateway, self._audit, self._deletions = gateway, audit, deletions
+        self._zones = zones
+        self._aside = TenantExecutor()
+        self._rollouts = RolloutsApi(gateway, audit)
+        self._inventories = Inventories()
+        self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
+
+    async def _apply(self, call: Call) -> Reply:
+        _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
+        durable = self._durable()
+        await authorize_names(call, body, durable)
+        document = await self._aside.run(call.tenants, read_document, body, self._gateway.reserved)
+        if body.prune or None in document.wanted.values():
+            await self._deletions.prepare(durable.desired)
+        resolve = partial(self._resolve, call, body, document)
+        zones = ZoneResults()
+        if document.zones or (body.prune and call.sees(None)):
+            # Zones cannot be part of the atomic write, so everything is validated before they are.
+            trial = await self._commit(call, body, resolve, dry_run=True)
+            files = trial.planned.document.zones
+            zones = await apply_zones(self._zones, call, files, dry_run=True)
+            if body.dry_run:
+                return await self._answer(call, "change.apply", trial, zones, dry_run=True)
+            zones = await apply_zones(self._zones, call, files, dry_run=False)
+        try:
+            outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
+        except ChangeRefused as refused:
+            if not zones.changed:
+                raise
+            error = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+            raise zones.explain(error) from None
+        except ApiError as error:
+            raise zones.explain(error) from None
+        return await self._answer(call, "change.apply", outcome, zones, dry_run=body.dry_run)
+
+    def _resolve(
+        self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: Desired
+    ) -> _Planned:
+        """Authorize a document, and add the records to prune and the managers."""
+        authorise(call, document, desired, dry_run=body.dry_run)
+        is_rollout = body.rollout is not None
+        if body.manager is None or document.faults:
+            return _Planned(
+                document, assignments_for_apply(document, desired, None, rollout=is_rollout)
+            )
+        tenants = None if call.tenants is None else tuple(sorted(call.tenants))
+        manager = Manager(body.manager, tenants)
+        inventories = self._inventories.at(desired)
+        managed = {
+            key
+            for key in inventories.keys_of(manager)
+            if is_live(desired.record(key)) and sees_record(call, desired, key)
+        }
+        orphans = find_orphans(document, managed, manager, guard=body.prune and not body.force)
+        if body.prune:
+            document = document.without(orphans)
+            orphans = []
+        assignments = assignments_for_apply(document, desired, manager, rollout=is_rollout)
+        advice = takeover_advice(desired, inventories, assignments, manager)
+        if body.prune and not managed:
+            advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
+        # Only together with other writes, so that repeating a change stores nothing.
+        if any(inventories.manager_of(key) != new for key, new in assignments.items()):
+            assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
+        return _Planned(document, assignments, orphans, advice)
+
+    async def _roll_back(self, call: Call) -> Reply:
+        body: RollbackWrite = call.body
+        try:
+            past = await past_change(self._durable(), body.generation)
+            if past and not await sees_past(call, past, self._durable(), body.generation):
+                past = None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        except ChangeRefused:
+            if call.sees(None):
+                raise
+            past = None  # nobody can tell whose it was
+        if past is None:
+            message = f"no change with the generation {body.generation} is kept"
+            raise ApiError(404, "unknown_change", message, pointer="/generation")
+        records = [one for one in past if not is_inventory(one.key)]
+        document = ChangeDocument(
+            wanted={one.key: one.before if is_live(one.before) else None for one in records},
+            undone={one.key: one.after for one in records},
+            sources=_sources_for_rollback(records),
+        )
+        body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
+        if None in document.wanted.values():
+            await self._deletions.prepare(self._durable().desired)
+
+        def resolve(desired: Desired) -> _Planned:
+            authorise(call, document, desired, dry_run=body.dry_run)
+            _check_since(desired, () if body.force else records)
+            inventories = self._inventories.at(desired)
+            assignments = assignments_for_rollback(
+                past, inventories, partial(sees_record, call, desired)
+            )
+            if body.rollout is not None:  # the records stay until the rollout is complete
+                deleted = {key for key, content in document.wanted.items() if content is None}
+                assignments = {key: one for key, one in assignments.items() if key not in deleted}
+            warn = call.sees(None) and may_have_changed_zones(past, inventories)
+            return _Planned(document, assignments, advice=[_ZONES_STAY] if warn else [])
+
+        outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
+        return await self._answer(
+            call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
+        )
+
+    async def _commit(
+        self,
+        call: Call,
+        body: ChangeWrite | RollbackWrite,
+        resolve: Callable[[Desired], _Planned],
+        *,
+        dry_run: bool,
+    ) -> _Outcome:
+        """Store the change that `resolve` returns for the current state. Raises ApiError."""
+        durable = self._durable()
+        planned = _Planned(ChangeDocument(), {})
+
+        is_full = False
+
+        def inventories(desired: Desired) -> StateChange:
+            return self._inventories.at(desired).assign(planned.assignments)
+
+        def plan(desired: Desired) -> StateChange:
+            nonlocal planned, is_full
+            planned = resolve(desired)
+            change = planned.document.plan(desired)
+            change = {**change, **self._deletions.released_claims(desired, change)}
+            self._deletions.check(desired, change)
+            # Inventories first, because a change is named after its last record.
+            whole = desired.differing({**inventories(desired), **change})
+            is_full = len(whole) > MAX_CHANGE
+            return change if is_full else whole
+
+        if (by := authorship()) is not None:
+            by.note = body.note
+            by.assigns_managers = True
+        try:
+            if body.rollout is None:
+                committed = await durable.commit(plan, dry_run=dry_run)
+                rollout = None
+            else:
+                committed, rollout = await self._rollouts.open(
+                    call, plan, body.rollout, body.note, dry_run=dry_run
+                )
+            if is_full and not dry_run:
+                # The batch had no room for them. Until they follow, its new records are unmanaged.
+                await durable.commit(inventories)
+                if by is not None:
+                    by.generation = committed.generation
+        except NameTaken as error:
+            pointer = _claimant(planned.document, error)
+            raise name_taken(call, durable.desired, error, pointer) from None
+        except Conflict:
+            raise newer_version("a record of the change") from None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        finally:
+            if by is not None:
+                by.assigns_managers = False
+        return _Outcome(planned, committed, rollout)
+
+    async def _answer(
+        self, call: Call, action: str, outcome: _Outcome, zones: ZoneResults, *, dry_run: bool
+    ) -> Reply:
+        """Write a change to the audit log, and return what it has done."""
+        document = outcome.planned.document
+        committed = outcome.committed
+        rollout = outcome.rollout
+        changed = await self._aside.run(call.tenants, _changed, document, committed, dry_run)
+        note_standing(committed.before, document.wanted.keys() - committed.change.keys())
+        advice = [*outcome.planned.advice, *_opened(committed), *zones.advice]
+        if not dry_run:
+            advice += self._verify_domains(committed)
+        if changed and not dry_run:
+            action = action if rollout is None else "rollout.create"
+            await self._audit.note_all(call.service, call.request_id, action, changed)
+            changed = [{"record": one["record"], "action": one["action"]} for one in changed]
+        elif committed.change and not dry_run:
+            await self._audit_managers(call, outcome)
+        if zones.changed and not dry_run:
+            advice.append(_ZONES_STAY)
+        advice += await self._aside.run(call.tenants, self._advice, document)
+        if rollout is not None:
+            advice += self._rollouts.at_once(committed)
+            if rollout["waves"] == 1 and rollout["strategy"]["strategy"] != "immediate":
+                advice.append(
+                    "this rollout has a single wave, so no request tries the change before it is "
+                    "complete; give a wave fewer gateways or callers"
+                )
+        changed += zones.changed
+        return Reply(
+            {
+                "generation": committed.generation,
+                "changed": changed,
+                "unchanged": len(document.keys() - {key_named(one["record"]) for one in changed}),
+                "orphaned": [*map(name_of, outcome.planned.orphans)],
+                "advice": advice,
+                "dry_run": dry_run,
+                **({} if rollout is None else {"rollout": rollout}),
+            }
+        )
+
+    async def _audit_managers(self, call: Call, outcome: _Outcome) -> None:
+        """Write a change that has only reassigned records to the audit log."""
+        inventories = self._inventories.at(outcome.committed.before)
+        records = [
+            {"record": name_of(key), "before": old and old.name, "after": new and new.name}
+            for key, new in outcome.planned.assignments.items()
+            if (old := inventories.manager_of(key)) != new
+        ]
+        await self._audit.note_all(call.service, call.request_id, "change.manager", records)
+
+    def _verify_domains(self, committed: Committed) -> list[str]:
+        """Schedule checks of the domains that a change has claimed, and return the next steps."""
+        advice = []
+        for key, claim in committed.change.items():
+            if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
+                if (watcher := self._gateway.domains) is not None:
+                    watcher.hurry(key)
+                advice.append(
+                    f"{name_of(key)} is not served until it is verified; for the DNS records to "
+                    f"add, run: smartgw domains show {shlex.quote(claim.domain)}"
+                )
+        return advice
+
+    def _advice(self, document: ChangeDocument) -> list[str]:
+        return [
+            f"{name_of(rules_key(app_id))}: {advice['message']}"
+            for app_id, rules in document.rules.items()
+            for advice in advice_for(app_id, rules, self._gateway.settings.plugins.dir)
+        ]
+
+    def _durable(self) -> DurableState:
+        if (durable := self._gateway.durable) is None:
+            raise no_state()
+        return durable
+
+
+def _change_write(value: object) -> ChangeWrite:
+    body = validated(ChangeWrite, json.dumps(value).encode())
+    if body.prune and body.manager is None:
+        raise BadBody(("/prune", "needs a manager, whose records are the ones to prune"))
+    return body
+
+
+def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
+    """Return the apps to which a change moved domains, by the key of the claim to restore."""
+    holders = {
+        one.after.domain: one.after.app_id
+        for one in past
+        if isinstance(one.after, DomainClaim) and one.after.served
+    }
+    return {
+        one.key: holders[one.before.domain]
+        for one in past
+        if isinstance(one.before, DomainClaim) and one.before.domain in holders
+    }
+
+
+def _declared(content: Content) -> object:
+    """Return the part of a record that a file declares. The rest of a claim changes by itself."""
+    if isinstance(content, DomainClaim):
+        return {"app": content.app_id, "mapped": content.mapped} if is_live(content) else None
+    return content
+
+
+def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
+    """Raise ApiError if a rollback would undo later changes too."""
+    since = [
+        name_of(one.key)
+        for one in past
+        if _declared(content_in(desired, one.key)) not in map(_declared, (one.after, one.before))
+    ]
+    if since:
+        message = f"changed since: {named(since)}; a rollback by force undoes that too"
+        raise ApiError(409, "changed_since", message, more={"records": since})
+
+
+def _claimant(document: ChangeDocument, error: NameTaken) -> str:
+    """Return the pointer to the name that an app of a document cannot have."""
+    for key, app in document.wanted.items():
+        if isinstance(app, App) and app.app_id != error.holder and error.name in app.claims:
+            return pointer_to(key) + ("/hostnames" if error.name in app.hostnames else "/label")
+    return ""
+
+
+def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> list[dict[str, Any]]:
+    """Return each changed record as `ChangedRecord`. Rules are a digest unless `whole`."""
+    before = committed.before
+    # A domain that moves is also released by its former app.
+    moved = {
+        key: None
+        for key, claim in committed.change.items()
+        if claim_of_key(key) and not is_live(claim) and is_live(before.record(key))
+    }
+    return [
+        {
+            "record": name_of(key),
+            "action": _action(
+                key in before.unreadable or is_live(before.record(key)), content is not None
+            ),
+            "before": _shown(content_in(before, key), whole),
+            "after": _shown(
+                content if isinstance(content, bytes) else committed.change[key], whole
+            ),
+        }
+        for key, content in (document.wanted | moved).items()
+        if key in committed.change
+    ]
+
+
+def _opened(committed: Committed) -> Iterator[str]:
+    """Yield advice on each closed app that a change opens. Its file may just lack a member."""
+    after = cache(lambda: committed.before.after(committed.change)[0])
+    for key, app in committed.change.items():
+        before = committed.before.record(key)
+        if not isinstance(before, App) or not isinstance(app, App):
+            continue
+        if committed.before.is_closed(app.app_id) and not after().is_closed(app.app_id):
+            yield f"{name_of(key)}: this opens the app to everybody; see callers and exposure"
+
+
+def _action(was: bool, stays: bool) -> str:
+    if not stays:
+        return "delete"
+    return "replace" if was else "create"
+
+
+def _shown(content: Content, whole: bool) -> Any:
+    if not content:
+        return None
+    if isinstance(content, DomainClaim):
+        return _declared(content)
+    if isinstance(content, bytes):
+        # Plugins may have secrets.
+        return json.loads(content) if whole else {"digest": sha256(content).hexdigest()[:16]}
+    members = json.loads(encode(content))
+    del members["v"]
+    return members

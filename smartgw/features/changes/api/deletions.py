@@ -1,0 +1,105 @@
+"""Refuses to delete an app that is still needed, or that would open (contract 16.2, 14.3)."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.control.api.responses import ApiError
+from smartgw.control.feature import GatewayView
+from smartgw.features.changes.managers import is_live
+from smartgw.features.changes.references import References
+from smartgw.routing.access_policy import OPEN
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.kinds import app_key, app_of_key, subject_of
+
+_SHOWN: Final = 5
+_LISTED: Final = 1_000
+
+
+class Deletions:
+    """Checks deletions of apps. Await `prepare` before `check`."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self._references = References()
+        self._indexed: asyncio.Task[None] | None = None
+
+    async def prepare(self, desired: Desired) -> None:
+        """Index the state, in a thread. Only the first call has to."""
+        if self._indexed is None:
+            indexing = BackgroundExecutor().run(self._references.follow, desired)
+            self._indexed = asyncio.create_task(indexing, name="references")
+        await asyncio.shield(self._indexed)
+
+    def check(self, desired: Desired, change: StateChange) -> None:
+        """Raise ApiError if a change deletes an app that it must not."""
+        deleted = (key for key, record in desired.differing(change).items() if record is None)
+        if app_ids := [*filter(None, map(app_of_key, deleted))]:
+            _refuse(self._references.to(desired.after(change)[0], app_ids))
+            for app_id in app_ids:
+                self._check_closed(desired, app_id)
+                if desired.is_catalog_only(app_id) and self._is_announced(app_id):
+                    message = (
+                        f'Deleting app "{app_id}" with its last deployment would make its hosts '
+                        "public. Stop the hosts first, or retire the app instead."
+                    )
+                    raise ApiError(409, "would_open", message)
+
+    def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
+        """Return deletions of the released claims of the apps that a change deletes.
+
+        Their tokens must not prove anything for a later app with the same id.
+        """
+        deleted = (key for key, record in change.items() if record is None)
+        if not (app_ids := [*filter(None, map(app_of_key, deleted))]):
+            return {}
+        after, _ = desired.after(change)
+        pointing = self._references.to(after, app_ids).values()
+        return {key: None for keys in pointing for key in keys if not is_live(after.record(key))}
+
+    async def check_app(self, app_id: str) -> None:
+        """Raise ApiError unless an app may be deleted together with its own rules and domains."""
+        durable = self._gateway.durable
+        assert durable is not None, "it has the app"
+        await self.prepare(durable.desired)
+        desired = durable.desired
+        self._check_closed(desired, app_id)
+        own = f".{app_id.encode().hex()}"
+        pointing = self._references.to(desired, (app_id,)).get(app_id, ())
+        if others := [key for key in pointing if not key.endswith(own)]:
+            _refuse({app_id: others})
+        # Its domains end first. They must stay if the app does.
+        for check in durable.checks:
+            check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
+
+    def _check_closed(self, desired: Desired, app_id: str) -> None:
+        app = desired.app(app_id)
+        closed = self._may_guard(desired, app_id) if app is None else (app.terms or OPEN).closed
+        if closed and self._gateway.settings.apps == "announced":
+            message = (
+                f"without its record, app {app_id} is open to everybody; retire it, or write "
+                'it with "callers": ["anyone"] first'
+            )
+            raise ApiError(409, "would_open", message)
+
+    def _is_announced(self, app_id: str) -> bool:
+        """Return whether hosts of this cluster would keep an app served without its record."""
+        serves_unregistered = self._gateway.settings.apps == "announced"
+        return serves_unregistered and any(app_id in host.apps for host in self._gateway.hosts())
+
+    def _may_guard(self, desired: Desired, app_id: str) -> bool:
+        """Return whether an unreadable record closes an app that has hosts in this cluster."""
+        return app_key(app_id) in desired.records and any(
+            app_id in host.apps for host in self._gateway.hosts()
+        )
+
+
+def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
+    uses = [(app_id, subject_of(key)) for app_id, keys in pointing.items() for key in keys]
+    if uses:
+        told = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_SHOWN])
+        more = f"; and {len(uses) - _SHOWN} more" if len(uses) > _SHOWN else ""
+        listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_LISTED]]
+        message = f"{told}{more}; delete or change these too"
+        raise ApiError(409, "in_use", message, more={"uses": listed})

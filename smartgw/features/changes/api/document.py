@@ -1,0 +1,380 @@
+"""Reads the document of a change, and plans its records for a state (contract 16.2).
+
+A record is named by its section and id: `apps/shop`, `rules/shop`, `enrolments/eu-1/shop-1`,
+`domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, and `plugins` for those of all
+apps.
+"""
+
+import json
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import Any, Final
+
+from pydantic import Field
+
+from smartgw.base.hostnames import is_hostname
+from smartgw.base.reserved_names import Reserved
+from smartgw.control.api import models
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import json_pointer, validated
+from smartgw.control.api.responses import BadBody, Fault
+from smartgw.control.sync.facts import with_facts, with_later_facts
+from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.api.apps import app_of, enrolment_of
+from smartgw.features.apps.api.rules import canonical
+from smartgw.features.apps.rule_records import (
+    PLATFORM,
+    RulesHead,
+    RulesPart,
+    cut,
+    ruled_app,
+    rules_key,
+    rules_part_key,
+    upstream_apps,
+)
+from smartgw.features.changes.history import Content
+from smartgw.features.changes.managers import is_live
+from smartgw.features.dns.records import ID_BYTES, head_key, origin_of_key, part_name
+from smartgw.features.domains.api import moved_claims, released_claim, requested_claim
+from smartgw.features.domains.names import WILDCARD, canonical_domain
+from smartgw.features.domains.public_suffixes import is_public_suffix
+from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key
+from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of
+from smartgw.features.tenants.records import Tenant, tenant_key
+from smartgw.proxy import app_rules
+from smartgw.routing.rules.document import Rules, RulesRefused
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import MAX_CHANGE
+from smartgw.state.kinds import (
+    MAX_BYTES,
+    App,
+    Record,
+    app_key,
+    app_of_key,
+    encode,
+    enrolment_key,
+    key_of,
+)
+from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.records import absolute, read_name
+from smartgw_hosts.protocol.ids import check_app_id, check_id
+
+PLUGINS: Final = "plugins"
+_NAMES: Final = (
+    "must be apps/APP, rules/APP, enrolments/CLUSTER/HOST, domains/APP/DOMAIN, zones/ZONE, "
+    "tenants/TENANT or plugins"
+)
+
+
+class _DomainEntry(models.DomainWrite):
+    """A domain in a change. It has no field for its state, which only a proof can change."""
+
+    app: str
+
+
+class _ZoneEntry(Model):
+    """A zone in a change."""
+
+    text: str = Field(min_length=1)
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneFile:
+    """The master file of a zone, or None to delete the zone, and its place in the document."""
+
+    text: str | None
+    pointer: str | None = None
+
+
+@dataclass(slots=True)
+class ChangeDocument:
+    """What a change wants.
+
+    Attributes:
+        wanted: the contents by key. Rules are whole documents here.
+        rules: those that were read, by app.
+        faults: what is wrong whatever the state is.
+        invalid: the keys of the records with such faults.
+        stateless: the keys of the apps and tenants that name no state. They keep the one they have.
+        sources: the app from which a domain moves, by the key of the new claim.
+        zones: the zones by origin. They are stored separately from `wanted`.
+        undone: for a rollback, what the change had written. Facts of later changes stay.
+    """
+
+    wanted: dict[str, Content] = field(default_factory=dict)
+    rules: dict[str, Rules] = field(default_factory=dict)
+    faults: list[Fault] = field(default_factory=list)
+    invalid: set[str] = field(default_factory=set)
+    stateless: set[str] = field(default_factory=set)
+    undone: dict[str, Content] = field(default_factory=dict)
+    sources: dict[str, str] = field(default_factory=dict)
+    zones: dict[bytes, ZoneFile] = field(default_factory=dict)
+
+    def keys(self) -> set[str]:
+        """Return the keys of all records that the document writes or deletes."""
+        return {*self.wanted, *self.invalid, *map(head_key, self.zones)}
+
+    def written_keys(self) -> set[str]:
+        """Return the keys of the records that the document writes."""
+        zones = (head_key(origin) for origin, zone in self.zones.items() if zone.text is not None)
+        return {*zones, *(key for key, content in self.wanted.items() if content is not None)}
+
+    def without(self, keys: Iterable[str]) -> "ChangeDocument":
+        """Return a copy that also deletes some records."""
+        copy = replace(self, wanted=dict(self.wanted), zones=dict(self.zones))
+        for key in keys:
+            if (origin := origin_of_key(key)) is None:
+                copy.wanted[key] = None
+            else:
+                copy.zones[origin] = ZoneFile(None)
+        return copy
+
+    def plan(self, desired: Desired) -> StateChange:
+        """Return the records to write. Raises BadBody with all faults."""
+        if faults := [*self.faults, *self._dangling(desired)]:
+            raise BadBody(*faults, most=MAX_CHANGE)
+        change: dict[str, Record | None] = {}
+        # Deletions first, so that a record which stays has the generation as its revision.
+        for key, content in sorted(self.wanted.items(), key=lambda pair: pair[1] is not None):
+            if claim_of_key(key) is not None:
+                change |= self._claims(desired, key, content)
+            elif (app_id := ruled_app(key)) is None:
+                assert not isinstance(content, bytes)
+                change[key] = self._with_present_facts(key, content, desired.record(key))
+            elif content != desired.rules(app_id):
+                assert isinstance(content, bytes | None)
+                change |= _rules_records(desired, app_id, content)
+        return change
+
+    def _claims(self, desired: Desired, key: str, wanted: Content) -> StateChange:
+        """Return the claims to write. Only the app and `mapped` are taken from `wanted`."""
+        stored = desired.record(key)
+        before = stored if isinstance(stored, DomainClaim) else None
+        if not isinstance(wanted, DomainClaim):
+            return {key: None if before is None else released_claim(before)}
+        domain = wanted.domain
+        source = self.sources.get(key)
+        if source is not None and desired.holder(domain) == source != wanted.app_id:
+            claim, gone = moved_claims(desired, domain, source, wanted.app_id, self.wanted)
+            return {key_of(gone): gone, key: claim}
+        # A proven claim is not activated here. Its next check decides whether the domain is free.
+        claim = requested_claim(before, domain, wanted.app_id, mapped=wanted.mapped, held=True)
+        return {key: claim if claim == before else replace(claim, asked=time.time())}
+
+    def _with_present_facts(
+        self, key: str, wanted: Record | None, now: Record | None
+    ) -> Record | None:
+        """Return a record that does not undo a suspension in passing."""
+        undone = self.undone.get(key)
+        if isinstance(now, Tenant) and isinstance(wanted, Tenant):
+            changed_since = isinstance(undone, Tenant) and undone.suspended != now.suspended
+            if changed_since or key in self.stateless:
+                return replace(wanted, suspended=now.suspended)
+        if not isinstance(now, App):
+            return wanted
+        if isinstance(undone, App) and with_facts(undone, now) != undone:
+            return with_later_facts(wanted, undone, now) if isinstance(wanted, App) else now
+        if isinstance(wanted, App) and key in self.stateless:
+            return replace(wanted, state=now.state)
+        return wanted
+
+    def _dangling(self, desired: Desired) -> Iterator[Fault]:
+        """Yield a fault for each app that rules or domains need and that would not be there."""
+
+        def app(app_id: str) -> App | None:
+            found = self.wanted.get(app_key(app_id), desired.app(app_id))
+            return found if isinstance(found, App) else None
+
+        for key, content in self.wanted.items():
+            if isinstance(content, DomainClaim) and app_key(content.app_id) not in self.invalid:
+                claim = desired.claim(content.domain, content.app_id)
+                if (own := app(content.app_id)) is None:
+                    yield (
+                        pointer_to(key),
+                        f"no app {content.app_id} is registered; add it under apps",
+                    )
+                elif content.domain in own.hostnames and not (claim and claim.served):
+                    yield pointer_to(key), "is one of the app's hostnames, which need no proof"
+            app_id = ruled_app(key)
+            if not app_id or not isinstance(content, bytes) or app_key(app_id) in self.invalid:
+                continue
+            if (own := app(app_id)) is None:
+                yield pointer_to(key), f"no app {app_id} is registered; add it under apps"
+                continue
+            for name, other_id in upstream_apps(content).items():
+                other = app(other_id)
+                there = other is not None and other.tenant == own.tenant
+                if not there and app_key(other_id) not in self.invalid:
+                    message = f"no app {other_id} of the same tenant is registered"
+                    yield f"{pointer_to(key)}/upstreams/{name}/app", message
+
+
+def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
+    """Read all records of a change. Raises BadBody only if they are too many."""
+    sections = {
+        "apps": body.apps,
+        "rules": body.rules,
+        "enrolments": body.enrolments,
+        "tenants": body.tenants,
+    }
+    count = sum(map(len, (*sections.values(), body.domains, body.zones, body.delete)))
+    count += body.plugins is not None
+    if count > MAX_CHANGE:
+        raise BadBody(("", f"has {count:,} records; write {MAX_CHANGE:,} at most"))
+    document = ChangeDocument()
+    for section, records in sections.items():
+        for name, value in records.items():
+            with _faults_at(json_pointer((section, name)), document):
+                key = key_named(f"{section}/{name}")
+                document.invalid.add(key)
+                document.wanted[key] = _content(document, section, name, value)
+                document.invalid.remove(key)
+    domains: set[str] = set()
+    for name, value in body.domains.items():
+        with _faults_at(json_pointer(("domains", name)), document):
+            domain = canonical_domain(name, reserved, is_public_suffix)
+            if domain in domains:
+                raise ValueError(f"is another spelling of {domain}; write it once")
+            domains.add(domain)
+            _add_domain(document, domain, validated(_DomainEntry, json.dumps(value).encode()))
+    for name, value in body.zones.items():
+        with _faults_at(pointer := json_pointer(("zones", name)), document):
+            origin = read_name(absolute(name)).lower()
+            if origin in document.zones:
+                raise ValueError(f"is another spelling of {text_of(origin)}; write it once")
+            text = validated(_ZoneEntry, json.dumps(value).encode()).text
+            document.zones[origin] = ZoneFile(text.removeprefix("\ufeff"), pointer)
+    if body.plugins is not None:
+        with _faults_at("", document):
+            value = {PLUGINS: body.plugins}
+            document.rules[PLATFORM] = Rules(plugins=app_rules.read_platform(value))
+            document.wanted[rules_key(PLATFORM)] = canonical(value)
+    for number, name in enumerate(body.delete):
+        with _faults_at(f"/delete/{number}", document):
+            key = key_named(name)
+            if (deleted := origin_of_key(key)) is None:
+                is_written = document.wanted.setdefault(key, None) is not None
+            else:
+                is_written = document.zones.setdefault(deleted, ZoneFile(None)).text is not None
+            if is_written:
+                raise ValueError(f"{name} is written by the same change; do one of both")
+    return document
+
+
+def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> None:
+    claim = requested_claim(None, domain, check_app_id(entry.app), mapped=entry.mapped)
+    document.wanted[key_of(claim)] = claim
+    if entry.source is not None:
+        document.sources[key_of(claim)] = entry.source
+
+
+def _content(document: ChangeDocument, section: str, name: str, value: Any) -> Content:
+    if value is None:
+        raise ValueError(f'must be an object; to delete it, list "{section}/{name}" under delete')
+    if section == "rules":
+        content = canonical(value)
+        document.rules[name] = app_rules.read(value)
+        return content
+    data = json.dumps(value).encode()
+    record: Record
+    if section == "apps":
+        record = app_of(name, validated(models.AppWrite, data))
+        if "state" not in value:
+            document.stateless.add(app_key(name))
+    elif section == "tenants":
+        tenant = validated(TenantWrite, data)
+        record = tenant_of(name, tenant)
+        if tenant.suspended is None:
+            document.stateless.add(record.key)
+    else:
+        cluster, _, host_id = name.partition("/")
+        record = enrolment_of(cluster, host_id, validated(models.EnrolmentWrite, data))
+    if len(encode(record)) > MAX_BYTES:
+        raise ValueError(f"is larger than {MAX_BYTES} bytes; shorten its lists")
+    return record
+
+
+@contextmanager
+def _faults_at(pointer: str, document: ChangeDocument) -> Iterator[None]:
+    """Collect what is wrong with the member at `pointer`."""
+    try:
+        yield
+    except BadBody as error:
+        document.faults += ((pointer + where, why) for where, why in error.faults)
+    except RulesRefused as error:
+        document.faults += ((pointer + one.pointer, one.message) for one in error.faults)
+    except ValueError as error:
+        document.faults.append((pointer, str(error)))
+
+
+def _rules_records(desired: Desired, app_id: str, document: bytes | None) -> StateChange:
+    """Return the records that replace the rules of an app, the head last."""
+    head = desired.record(rules_key(app_id))
+    needless = head.parts if isinstance(head, RulesHead) else ()
+    gone = dict.fromkeys(rules_part_key(app_id, name) for name in needless)
+    if document is None:
+        return {**gone, rules_key(app_id): None}
+    content, *pieces = cut(document)
+    # The same rules get the same parts, so a rollback leads to the version of before.
+    parts = [
+        RulesPart(app_id, part_name(sha256(b"%d %b" % (n, document)).digest()[:ID_BYTES]), piece)
+        for n, piece in enumerate(pieces)
+    ]
+    head = RulesHead(app_id, content, tuple(part.name for part in parts))
+    return {**gone, **{key_of(part): part for part in parts}, key_of(head): head}
+
+
+# ---- the names of records ----
+
+
+def key_named(name: str) -> str:
+    """Return the key of a record. Raises ValueError."""
+    section, _, rest = name.partition("/")
+    if name == PLUGINS:
+        return rules_key(PLATFORM)
+    if section in ("apps", "rules"):
+        return (app_key if section == "apps" else rules_key)(check_app_id(rest))
+    if section == "tenants":
+        return tenant_key(check_id("tenant", rest))
+    if section == "zones" and rest:
+        return head_key(read_name(absolute(rest)).lower())
+    if section == "domains":
+        app_id, _, domain = rest.rpartition("/")
+        if not app_id or not is_hostname(domain.removeprefix(WILDCARD)):
+            raise ValueError("must be domains/APP/DOMAIN, with the domain in lowercase ASCII")
+        return domain_key(domain, check_app_id(app_id))
+    cluster, slash, host_id = rest.partition("/")
+    if section != "enrolments" or not slash:
+        raise ValueError(_NAMES)
+    return enrolment_key(check_id("cluster id", cluster), check_id("host id", host_id))
+
+
+def name_of(key: str) -> str:
+    """Return the name of a record. See `key_named`."""
+    if (app_id := ruled_app(key)) is not None:
+        return f"rules/{app_id}" if app_id else PLUGINS
+    if (app_id := app_of_key(key)) is not None:
+        return f"apps/{app_id}"
+    if (claim := claim_of_key(key)) is not None:
+        domain, app_id = claim
+        return f"domains/{app_id}/{domain}"
+    if (origin := origin_of_key(key)) is not None:
+        return f"zones/{text_of(origin).removesuffix('.') or '.'}"
+    return key.replace(".", "/")
+
+
+def pointer_to(key: str) -> str:
+    """Return the JSON pointer of a record in a document."""
+    if (claim := claim_of_key(key)) is not None:
+        return json_pointer(("domains", claim[0]))
+    return json_pointer(name_of(key).split("/", 1))
+
+
+def content_in(desired: Desired, key: str) -> Content:
+    """Return the present content under a key."""
+    app_id = ruled_app(key)
+    content = desired.record(key) if app_id is None else desired.rules(app_id)
+    return content if is_live(content) else None

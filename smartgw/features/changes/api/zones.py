@@ -1,0 +1,79 @@
+"""Applies the zones of a change through the zone API, one zone at a time (contract 16.2)."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from smartgw.control.api.operations import Call
+from smartgw.control.api.responses import ApiError
+from smartgw.features.changes.api.document import ZoneFile, name_of
+from smartgw.features.dns.api.zones import ZonesApi
+from smartgw.features.dns.records import head_key
+
+
+@dataclass(slots=True)
+class ZoneResults:
+    """What a change did to zones, or would do.
+
+    Attributes:
+        changed: Each changed zone as a `ChangedRecord`.
+        advice: Warnings about the changed zones.
+    """
+
+    changed: list[dict[str, Any]] = field(default_factory=list)
+    advice: list[str] = field(default_factory=list)
+
+    def explain(self, error: ApiError) -> ApiError:
+        """Return an error that also names the zones that were stored before it occurred."""
+        if not self.changed:
+            return error
+        stored = ", ".join(one["record"] for one in self.changed)
+        return error.saying(f"{error.message} (already stored: {stored}; apply the change again)")
+
+
+async def apply_zones(
+    api: ZonesApi, call: Call, zones: Mapping[bytes, ZoneFile], *, dry_run: bool
+) -> ZoneResults:
+    """Import or delete zones.
+
+    Raises:
+        ApiError: A zone is invalid or could not be stored.
+    """
+    results = ZoneResults()
+
+    def order(origin: bytes) -> tuple[bool, int]:
+        # A child needs its parent's delegation: write parents first, and delete them last.
+        deleted = zones[origin].text is None
+        return deleted, -len(origin) if deleted else len(origin)
+
+    for origin in sorted(zones, key=order):
+        zone = zones[origin]
+        name = name_of(head_key(origin))
+        existed = api.exists(origin)
+        try:
+            if zone.text is not None:
+                reply = await api.import_file(call, origin, zone.text, dry_run=dry_run)
+            elif existed:
+                reply = await api.delete(call, origin, dry_run=dry_run)
+            else:
+                continue
+        except ApiError as error:
+            located = error.saying(f"{name}: {error.message}")
+            if zone.pointer is not None:
+                located.members["pointer"] = zone.pointer
+            raise (located if dry_run else results.explain(located)) from None
+        if not reply.body["changed"]:
+            continue
+        action = "delete" if zone.text is None else "replace" if existed else "create"
+        entry: dict[str, Any] = {"record": name, "action": action}
+        if dry_run:
+            entry["before"] = _answers(reply.body, "before") if existed else None
+            entry["after"] = None if zone.text is None else _answers(reply.body, "after")
+        results.changed.append(entry)
+        results.advice += (f"{name}: {one['message']}" for one in reply.body["advice"])
+    return results
+
+
+def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
+    """Return the records of the DNS answers that change, by name and type."""
+    return {f"{one['name']} {one['type']}": one[when]["records"] for one in result["own"]}

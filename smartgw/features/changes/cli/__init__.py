@@ -1,0 +1,1 @@
+"""Commands for applying changes and reading their history."""

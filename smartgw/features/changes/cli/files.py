@@ -1,0 +1,278 @@
+"""Reads a change from files, sends it, and prints what it does (contract 16.2)."""
+
+import argparse
+import json
+import os
+import shlex
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import SequenceMatcher
+from pathlib import Path
+from typing import Any, Final
+
+from smartgw.base.source_lines import SourceLines
+from smartgw.cli.client import ApiAnswer, ApiEndpoint, ask_any, done
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import plural
+from smartgw.cli.parser import argument
+from smartgw_hosts.protocol.strict_json import parse_object
+
+FILES = argument("files", metavar="FILE|DIR", nargs="+", help="JSON or TOML; - is JSON on stdin")
+NOTE = argument("--note", metavar="TEXT", help="why; the audit log keeps it")
+PRUNING: Final = (
+    argument(
+        "--manager",
+        metavar="NAME",
+        help="the name under which the records are remembered (default: `manager` in the files, "
+        "or else path:NAME, after the directory or file)",
+    ),
+    argument(
+        "--prune",
+        action="store_true",
+        help="delete the manager's records that are no longer in the files; needs --manager, or "
+        "`manager` in the files",
+    ),
+    argument(
+        "--force", action="store_true", help="prune even all or most of the manager's records"
+    ),
+)
+SECTIONS: Final = frozenset(
+    (
+        "apps",
+        "rules",
+        "enrolments",
+        "domains",
+        "zones",
+        "tenants",
+        "delete",
+        "manager",
+        "note",
+        "rollout",
+    )
+)
+"""Top-level fields that a change can have, but the rules of an app cannot."""
+_SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
+_LISTED: Final = 50
+"""Records that are named after a change. JSON has all."""
+
+
+def read_file(name: str) -> dict[str, Any]:
+    """Return the object in a file: TOML by its ending, else JSON. Raises CommandError."""
+    return read_source(name)[0]
+
+
+def read_source(name: str) -> tuple[dict[str, Any], str]:
+    """Return what `read_file` does, and the text of the file."""
+    try:
+        text = sys.stdin.read() if name == "-" else Path(name).read_text()
+        return tomllib.loads(text) if name.endswith(".toml") else parse_object(text.encode()), text
+    except (OSError, ValueError, RecursionError) as error:
+        raise CommandError(f"{name}: {getattr(error, 'strerror', None) or error}") from None
+
+
+class ChangeFiles:
+    """One change, made of files and of all files in folders. Raises CommandError."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._document: dict[str, Any] = {}
+        self._sources: dict[str, str] = {}
+        self._texts: dict[str, str] = {}
+        self._lines: dict[str, SourceLines] = {}
+        self._names = names
+        faults = []
+        for file in dict.fromkeys(file for name in names for file in _files(name)):
+            try:
+                content, self._texts[file] = read_source(file)
+                self._check_format(file, content)
+                self._read_zone_files(file, content)
+                self._add(file, content)
+            except CommandError as error:
+                faults.append(str(error))
+        if faults:
+            raise CommandError("\n".join(faults))
+
+    @property
+    def rollout(self) -> object:
+        """The member `rollout` of the files, or None."""
+        return self._document.get("rollout")
+
+    def send(self, gateways: Sequence[ApiEndpoint], query: str = "", **more: object) -> Any:
+        """Send the change with those of `more` that are set. Raises CommandError."""
+        document = self._document | {name: value for name, value in more.items() if value}
+        default = None if "manager" in document else _default_manager(self._names)
+        if document.get("prune") and "manager" not in document:
+            raise CommandError(_manager_required(default))
+        answer = _post(gateways, query, document | ({"manager": default} if default else {}))
+        if default and answer.detail("pointer") == "/manager":
+            answer = _post(gateways, query, document)  # the gateway is too old to have managers
+        if faults := answer.detail("faults"):
+            lines = [
+                self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
+            ]
+            raise CommandError("\n".join((f"{len(lines)} faults, so nothing is stored", *lines)))
+        if pointer := answer.detail("pointer"):
+            raise CommandError(self._at(pointer, answer.error))
+        return done(answer)
+
+    def _check_format(self, file: str, content: Mapping[str, Any]) -> None:
+        for field in ("routes", "upstreams"):
+            if field in content:
+                raise CommandError(
+                    f"{file}: {field} must say which app they belong to; move them under "
+                    f"rules.APP.{field}, which smartgw rules accepts too"
+                )
+        for field in ("prune", "force"):
+            if field in content:
+                raise CommandError(f"{file}: {field} cannot be set in a file; use --{field}")
+
+    def _read_zone_files(self, file: str, content: Mapping[str, Any]) -> None:
+        """Replace each zone's `file`, a path relative to the file that names it, with `text`."""
+        zones = content.get("zones")
+        for name, zone in zones.items() if isinstance(zones, dict) else ():
+            if not isinstance(zone, dict) or "file" not in zone:
+                continue
+            path = zone.pop("file")
+            if "text" in zone or not isinstance(path, str):
+                raise CommandError(f"{file}: zone {name} needs either a path in file, or text")
+            try:
+                zone["text"] = (Path(file).parent / path).read_text(encoding="utf-8")
+            except (OSError, ValueError) as error:
+                reason = getattr(error, "strerror", None) or error
+                raise CommandError(f"{file}: zone {name}: cannot read {path}: {reason}") from None
+
+    def _add(self, file: str, content: Mapping[str, Any]) -> None:
+        for section, value in content.items():
+            there = self._document.get(section)
+            if isinstance(value, dict) and isinstance(there, dict | None):
+                self._document[section] = (there or {}) | value
+                for name in value:
+                    self._claim(f"/{section}/{name.replace('~', '~0').replace('/', '~1')}", file)
+            elif section == "delete" and isinstance(value, list) and isinstance(there, list | None):
+                names = self._document[section] = [*(there or ()), *value]
+                for number in range(len(there or ()), len(names)):
+                    self._claim(f"/delete/{number}", file)
+            else:
+                self._claim(f"/{section}", file)
+                self._document[section] = value
+            self._sources.setdefault(f"/{section}", file)
+
+    def _claim(self, pointer: str, file: str) -> None:
+        if (first := self._sources.setdefault(pointer, file)) != file:
+            raise CommandError(f"{file}: {pointer} is in {first} too; write it once")
+
+    def _at(self, pointer: str, text: str) -> str:
+        """Return the text of a fault after its file name and line."""
+        parts = pointer.split("/")
+        file = self._sources.get("/".join(parts[:3])) or self._sources.get("/".join(parts[:2]))
+        if not file:
+            return text
+        if file not in self._lines:
+            self._lines[file] = SourceLines(self._texts[file])
+        # The lists under `delete` are concatenated, so their indexes are not those of the file.
+        place = "/delete" if parts[1] == "delete" else pointer
+        return f"{self._lines[file].locate(file, place)}: {text}"
+
+
+def pruning(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the fields of a change that the `PRUNING` options set."""
+    if args.force and not args.prune:
+        args.usage_error("--force needs --prune")
+    if args.manager == "":
+        args.usage_error("--manager must not be empty")
+    return {"manager": args.manager, "prune": args.prune, "force": args.force}
+
+
+def _default_manager(names: Sequence[str]) -> str | None:
+    """Return a manager named after the only path, or after the directory that has all paths.
+
+    Unrelated repositories can share this name, so it never prunes by default. The prefix keeps
+    their records away from a manager that somebody has explicitly given the same name.
+    """
+    if "-" in names:
+        return None
+    name = os.path.basename(os.path.commonpath([*map(os.path.abspath, names)]))
+    return f"path:{name}" if name else None
+
+
+def _manager_required(default: str | None) -> str:
+    message = (
+        "--prune needs an explicit manager, so that it cannot delete the records of another "
+        'repository. Set manager = "NAME" in one of the files, or pass --manager NAME'
+    )
+    if default is None:
+        return message
+    return (
+        f"{message}. To prune what was applied without a manager from any path with this name, "
+        f"review the records with smartgw diff, and then pass --manager {shlex.quote(default)}"
+    )
+
+
+def _post(gateways: Sequence[ApiEndpoint], query: str, document: object) -> ApiAnswer:
+    body = json.dumps(document, default=str, separators=(",", ":")).encode()
+    headers = {"Content-Type": "application/json"}
+    return ask_any(gateways, "POST", f"/api/v3/changes{query}", body, headers)[1]
+
+
+def _files(name: str) -> list[str]:
+    folder = Path(name)
+    if name == "-" or not folder.is_dir():
+        return [name]
+    found = sorted(
+        str(path)
+        for path in folder.rglob("*")
+        if path.suffix in (".json", ".toml")
+        and not any(part.startswith(".") for part in path.relative_to(folder).parts)
+    )
+    if not found:
+        raise CommandError(f"{name} has no file that ends in .json or .toml")
+    return found
+
+
+def described(applied: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines about a change. Those of a dry run have each member that differs."""
+    changed, dry_run = applied["changed"], applied["dry_run"]
+    for one in changed if dry_run else changed[:_LISTED]:
+        yield f"{_SIGNS[one['action']]} {one['record']}"
+        if dry_run and one["after"] is not None:
+            # What is empty in a new record is not worth a line.
+            before = one["before"] or {
+                name: each for name, each in one["after"].items() if not each
+            }
+            yield from (f"    {line}" for line in differing("", before, one["after"]))
+    if not dry_run and len(changed) > _LISTED:
+        yield f"and {len(changed) - _LISTED} more"
+    orphaned = applied.get("orphaned", ())
+    yield from (f"? {name}" for name in (orphaned if dry_run else orphaned[:_LISTED]))
+    if orphaned:
+        yield f"no longer in the files: {plural(len(orphaned), 'records')}; to delete, add --prune"
+    yield from (f"note: {text}" for text in applied["advice"])
+    same = f", {applied['unchanged']} as before" if applied["unchanged"] else ""
+    if not changed:
+        yield f"nothing to change: {plural(applied['unchanged'], 'records')} as wanted"
+    elif dry_run:
+        yield f"{plural(len(changed), 'records')} would change{same}"
+    elif "rollout" not in applied:
+        yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{same}"
+
+
+def differing(path: str, before: Any, after: Any) -> Iterator[str]:
+    """Yield a line for each member below `path` in which two JSON values differ."""
+    if path and not (before or after) and before != after:
+        yield f"{path}: {_text(before)} -> {_text(after)}"
+    elif isinstance(before, dict | None) and isinstance(after, dict | None):
+        before, after = before or {}, after or {}
+        for name in before | after:
+            yield from differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
+    elif isinstance(before, list | None) and isinstance(after, list | None):
+        old, new = [*map(_text, before or ())], [*map(_text, after or ())]
+        for kind, start, end, new_start, new_end in SequenceMatcher(None, old, new).get_opcodes():
+            if kind != "equal":
+                yield from (f"{path}: - {text}" for text in old[start:end])
+                yield from (f"{path}: + {text}" for text in new[new_start:new_end])
+    elif before != after:
+        yield f"{path}: {'' if before is None else f'{_text(before)} -> '}{_text(after)}"
+
+
+def _text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)

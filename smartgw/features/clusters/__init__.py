@@ -1,0 +1,1 @@
+"""The cluster directory, and the owner cluster of each app."""

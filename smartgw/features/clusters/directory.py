@@ -1,0 +1,273 @@
+"""Follows the directory of clusters (4.3).
+
+Sources are read in order, and the first valid list applies. Lists are never merged.
+"""
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from smartgw.base.settings.peers import PeersConfig
+from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.clusters.sources import Failure, ListFile, Source, Validator
+from smartgw.routing.clusters.view import (
+    FAULTS,
+    ClusterView,
+    Directory,
+    Mode,
+    SourceFault,
+    directory_faults,
+)
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import end
+
+FILE_SECONDS = 0.5
+"""How often a file is looked at, so that a change is in force within a second."""
+AGAIN_SECONDS = 1.0
+"""How soon after a poll `refresh` may cause the next: requests of strangers may ask for it."""
+START_SECONDS = 5.0
+
+_log = logging.getLogger(__name__)
+
+
+class DirectoryFollower:
+    """Follows the directory. `view` is the present one. `changed` is called with each new one.
+
+    `own_key` is this cluster's key, which the directory should list.
+    """
+
+    def __init__(
+        self,
+        own_id: str,
+        own_key: PublicKey | None,
+        settings: PeersConfig,
+        changed: Callable[[ClusterView], None],
+    ) -> None:
+        self._own_id = own_id
+        self._own_key = own_key
+        self._changed = changed
+        self._settings = PeersConfig()
+        self._directory: Directory | None = None
+        self._sources: Sequence[Source] = ()
+        self._source = ""
+        self._faults: dict[str, Failure] = {}
+        self._entered = dict.fromkeys(Mode, 0)
+        self._log = RateLimitedLogger(60.0, _log)
+        self._wake = asyncio.Event()
+        self._polled = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._follow(settings)
+        self.view = self._current()
+        self._entered[self.view.mode] = 1
+
+    # ---- life ----
+
+    async def start(self) -> None:
+        """Start, and wait for the first result, but not for long. Errors do not raise."""
+        self._tasks = [
+            asyncio.create_task(self._run(), name="directory"),
+            asyncio.create_task(self._watch_grace(), name="directory's grace"),
+        ]
+        if self._sources:
+            try:
+                async with asyncio.timeout(START_SECONDS):
+                    await self._polled.wait()
+            except TimeoutError:
+                _log.warning("the directory of clusters is slow: it is followed while we serve")
+
+    async def stop(self) -> None:
+        await end(*self._tasks)
+
+    def configure(self, settings: PeersConfig) -> None:
+        """Apply other settings. The present list stays in force until there is a new one."""
+        if settings != self._settings:
+            self._follow(settings)
+            self._tell()
+            self._wake.set()
+
+    def refresh(self) -> None:
+        """Read the sources soon, because a host knows a newer list (4.8)."""
+        self._wake.set()
+
+    # ---- what others read ----
+
+    @property
+    def confirmed_ago(self) -> float | None:
+        """Return the seconds since the list was confirmed at its origin, or None without a list."""
+        directory = self._directory
+        if directory is None or directory.confirmed is None or directory.view.clusters is None:
+            return None
+        return max(0.0, time.monotonic() - directory.confirmed)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
+        source, why = self._source, ""
+        if self._faults:
+            source, failure = next(iter(self._faults.items()))
+            why = f"{source}: {failure.text}"
+        yield from directory_faults(self.view, self._own_key, source, why)
+
+    def status(self) -> dict[str, Any]:
+        """Return the section `peers` of the status."""
+        view, directory = self.view, self._directory
+        listed = () if view.clusters is None else view.clusters.clusters
+        age = self.confirmed_ago
+        refused = {} if directory is None else directory.counters
+        return {
+            "mode": view.mode.value,
+            "epoch": view.epoch,
+            "affinity": view.affinity,
+            "failover": view.failover,
+            "source": self._source or None,
+            "age_seconds": None if age is None else round(age, 3),
+            "clusters": [
+                {
+                    "id": cluster.id,
+                    "state": cluster.state.value,
+                    "gateways": [gateway.url for gateway in cluster.gateways],
+                }
+                for cluster in listed
+            ],
+            "refused": {reason.value: count for reason, count in refused.items() if count},
+            "faults": {name: fault.text for name, fault in self._faults.items()},
+        }
+
+    def families(self) -> Iterable[Family]:
+        """Return the metrics of the directory (4.4)."""
+        modes = {mode.value: int(mode is self.view.mode) for mode in Mode}
+        yield by_label(
+            "smartgw_directory_mode", "1 for the directory's mode.", "mode", modes, "gauge"
+        )
+        yield by_label(
+            "smartgw_directory_modes_total",
+            "How often the directory changed to a mode.",
+            "mode",
+            {mode.value: count for mode, count in self._entered.items()},
+        )
+        directory = self._directory
+        refused = dict.fromkeys(FAULTS, 0) if directory is None else directory.counters
+        yield by_label(
+            "smartgw_directory_refused_total",
+            "Reads of a source without a valid list.",
+            "reason",
+            {reason.value: count for reason, count in refused.items()},
+        )
+        changes = 0 if directory is None else directory.changes
+        yield counter("smartgw_directory_changes_total", "New lists of clusters.", changes)
+        clusters = 0 if self.view.clusters is None else len(self.view.clusters.voters)
+        yield gauge("smartgw_clusters", "Clusters that are active or draining.", clusters)
+
+    # ---- following ----
+
+    def _follow(self, settings: PeersConfig) -> None:
+        before, self._settings = self._settings, settings
+        if _sources(settings) != _sources(before):
+            self._faults.clear()
+            if settings.file is not None:
+                self._sources = (ListFile(settings.file),)
+            else:
+                ca = settings.tls_ca
+                tls = None if ca is None else ssl.create_default_context(cafile=str(ca))
+                self._sources = tuple(Validator(url, tls) for url in settings.validators)
+        if not self._sources:
+            self._directory = None
+        elif self._directory is None:
+            self._directory = Directory(self._own_id, settings.grace)
+        else:
+            self._directory.configure(settings.grace)
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._poll()
+            except Exception:
+                # Whatever it was, the next poll is another chance, and the grace goes on.
+                _log.exception("the directory of clusters could not be followed; again soon")
+            self._polled.set()
+            began = time.monotonic()
+            try:
+                async with asyncio.timeout(self._pause()):
+                    await self._wake.wait()
+            except TimeoutError:
+                pass
+            self._wake.clear()
+            await asyncio.sleep(
+                max(0.0, began + min(AGAIN_SECONDS, self._pause()) - time.monotonic())
+            )
+
+    def _pause(self) -> float:
+        if self._settings.file is not None:
+            return FILE_SECONDS
+        # Gateways that were started together do not ask together for ever.
+        return self._settings.interval * random.uniform(0.9, 1.0)
+
+    async def _poll(self) -> None:
+        directory = self._directory
+        if directory is None:
+            return
+        for source in self._sources:
+            found = await source.read()
+            if directory is not self._directory or source not in self._sources:
+                return  # other settings came in meanwhile
+            if not isinstance(found, Failure) and directory.too_old(found.age):
+                text = f"its list was last confirmed {found.age:g} s ago"
+                found = Failure(SourceFault.STALE, text)
+            if isinstance(found, Failure):
+                self._failed(directory, source, found)
+                continue
+            self._worked(source)
+            directory.take(found.clusters, time.monotonic(), found.age)
+            break
+        else:
+            directory.failed(time.monotonic())
+        self._tell()
+
+    def _failed(self, directory: Directory, source: Source, failure: Failure) -> None:
+        if self._faults.get(source.name) is failure:
+            return
+        directory.refused(failure.reason)
+        self._faults[source.name] = failure
+        text = f"no list of clusters from {source.name}: {failure.text}"
+        self._log(logging.WARNING, f"{source.name} {failure.reason}", text)
+
+    def _worked(self, source: Source) -> None:
+        self._source = source.name
+        if self._faults.pop(source.name, None) is not None:
+            text = f"{source.name} gives the list of clusters again"
+            self._log(logging.INFO, source.name, text)
+
+    async def _watch_grace(self) -> None:
+        """End the grace period in time, even during a slow read."""
+        while True:
+            await asyncio.sleep(0.25)
+            directory = self._directory
+            if directory is not None and directory.due is not None:
+                directory.tick(time.monotonic())
+                self._tell()
+
+    def _current(self) -> ClusterView:
+        directory = self._directory
+        return ClusterView(Mode.NONE, self._own_id) if directory is None else directory.view
+
+    def _tell(self) -> None:
+        """Pass on a new view. Repeat it with the next read if the receiver fails."""
+        view = self._current()
+        if view == self.view:
+            return
+        self._changed(view)
+        if view.mode is not self.view.mode:
+            self._entered[view.mode] += 1
+        if view.epoch != self.view.epoch:
+            count = 0 if view.clusters is None else len(view.clusters.voters)
+            _log.info("clusters: %d in force, epoch %s, %s", count, view.epoch, view.mode.value)
+        self.view = view
+
+
+def _sources(settings: PeersConfig) -> tuple[object, ...]:
+    return settings.file, settings.validators, settings.tls_ca

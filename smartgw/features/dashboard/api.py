@@ -1,0 +1,531 @@
+"""The operators' page at the internal listener: its files, its sign-in, its tables and its stream
+(contract 17.13 to 17.21).
+
+The page reads the same API as the command line. The stream sends those answers that have changed.
+"""
+
+import asyncio
+import contextlib
+import json
+import re
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal, TypeVar
+
+from aiohttp import web
+from pydantic import Field
+
+from smartgw.base.rights import Right
+from smartgw.base.telemetry.problem import Severity, SubjectKind
+from smartgw.control.api import models
+from smartgw.control.api.operations import (
+    Access,
+    AccessGuard,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+    arguments,
+    response_of,
+)
+from smartgw.control.api.resources import first_rows
+from smartgw.control.api.responses import ApiError, add_fields, json_response, or_error, rfc3339
+from smartgw.control.api.rights import allow
+from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.api import desired_of, host_json
+from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
+from smartgw_hosts.registry.records import HostRecord
+
+_TYPES: Final = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".js": "text/javascript",
+    ".svg": "image/svg+xml",
+}
+_FOLDER: Final = Path(__file__).parent / "files"
+_FILES: Final = {
+    path.relative_to(_FOLDER).as_posix(): path
+    for path in _FOLDER.rglob("*")
+    if path.suffix in _TYPES
+}
+"""The files by their path below `/page/`. There is nothing else to be had."""
+_BASE: Final = "/api/v3/"
+_FIELDS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'",
+    "X-Frame-Options": "DENY",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-cache",
+}
+
+
+async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) -> web.Response:
+    """Answer a request for a file of the page, for a code or for a token."""
+    if request.method != "POST":
+        return await _file(request.match_info.get("name", "index.html"))
+    if (what := request.match_info["what"]) != "token":
+        caller = await guard.admit(request, Access.SERVICE)
+        assert caller is not None
+        allow(caller.rights, Right.READ, None)
+        if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
+            # Or who has its token once would have one for ever.
+            raise ApiError(403, "read_only", "a page opens no other page; run: smartgw page")
+        code = sign_in.code(time.time(), caller if what == "write" else None)
+        return json_response({"code": code, "seconds": CODE_SECONDS})
+    # Not in a body: a page of another site cannot send this field without asking first.
+    code = request.headers.get("Authorization", "").removeprefix("Bearer ")
+    token = sign_in.token(code, time.time())
+    if token is None:
+        message = "this link was used before, or is older than 2 minutes; run: smartgw page"
+        raise ApiError(403, "bad_code", message)
+    return json_response({"token": token})
+
+
+async def _file(name: str) -> web.Response:
+    path = _FILES.get(name)
+    if path is None:
+        raise web.HTTPNotFound
+    body = await asyncio.to_thread(path.read_bytes)
+    kind = _TYPES[path.suffix]
+    response = web.Response(body=body, content_type=kind, charset="utf-8", headers=_FIELDS)
+    response.enable_compression()
+    return response
+
+
+# ---- the tables ----
+
+T = TypeVar("T")
+
+
+class TablePart(models.Model):
+    """Which rows of a table, and in which order."""
+
+    sort: str = Field(
+        default="",
+        max_length=20,
+        description="A member to sort by, with `-` before it the largest first. By default, what "
+        "is wrong comes first.",
+        examples=["-requests"],
+    )
+    match: str = Field(default="", max_length=300, description="Only rows with this text.")
+    limit: models.PageSize = models.DEFAULT_PAGE
+
+
+class HostTablePart(TablePart):
+    """Which hosts, and in which order."""
+
+    app: str = Field(default="", max_length=256, description="Only hosts of this app.")
+
+
+class AppRow(models.Model):
+    """An app, as this gateway sees it. Counts are those of the last minute."""
+
+    app_id: str = Field(examples=["shop"])
+    state: models.AppStateName | None = Field(description="null: it is not registered.")
+    problem: Literal["critical", "warning", "info"] | None = Field(
+        description="The severity of its worst problem."
+    )
+    owner: str | None = Field(examples=["eu-1"])
+    healthy: int = Field(examples=[2])
+    hosts: int = Field(examples=[2])
+    requests: int = Field(examples=[1204])
+    failed: int = Field(
+        examples=[3], description="5xx of the app, and errors of the gateway without refusals."
+    )
+    median_ms: float | None = Field(examples=[12.0])
+    limit: int | None = Field(examples=[600], description="null: the gateway's own.")
+
+
+class AppRows(models.Model):
+    """The first rows. `found` counts all that match."""
+
+    apps: list[AppRow]
+    found: int = Field(examples=[1])
+    total: int = Field(examples=[1])
+
+
+class HostRow(models.HostFull):
+    """A host with its requests of the last minute."""
+
+    requests: int = Field(examples=[602])
+    failed: int = Field(examples=[1], description="5xx of its apps.")
+    median_ms: float | None = Field(examples=[12.0])
+
+
+class HostRows(models.Model):
+    """The first rows. `found` counts all that match."""
+
+    hosts: list[HostRow]
+    found: int = Field(examples=[1])
+    total: int = Field(examples=[1])
+
+
+class GatewayRow(models.Model):
+    """A gateway by its last report."""
+
+    gateway: str = Field(examples=["gw-1"])
+    cluster: str = Field(examples=["eu-1"])
+    version: str = Field(examples=["1.4.2"])
+    mode: str = Field(
+        examples=["live"],
+        description="`live`, `starting`, or `last_good` while its state is from the disk.",
+    )
+    current: bool = Field(examples=[True], description="It has reported within a minute.")
+    forwards: dict[str, int] = Field(
+        examples=[{"us-1": 12}],
+        description="Requests of the last minute that other clusters answered for it.",
+    )
+
+
+class ClusterRow(models.Model):
+    """A cluster of the directory."""
+
+    cluster: str = Field(examples=["eu-1"])
+    state: str = Field(examples=["active"])
+    addresses: list[str] = Field(examples=[["https://gw-1.eu.example:8443"]])
+    unreachable: dict[str, str] = Field(
+        examples=[{}], description="Why none of its gateways answers, by address."
+    )
+
+
+class ClusterOverview(models.Model):
+    """The clusters and gateways, as this gateway sees them, and its hosts."""
+
+    gateway: str = Field(examples=["gw-1"])
+    cluster: str = Field(examples=["eu-1"])
+    ready: bool
+    missing: list[str] = Field(examples=[[]], description="What is missing for traffic.")
+    clusters: list[ClusterRow]
+    gateways: list[GatewayRow]
+    healthy: int = Field(examples=[41], description="Healthy hosts.")
+    hosts: int = Field(examples=[43])
+
+
+APP_ROWS = Operation(
+    "overview_apps",
+    "GET",
+    f"{_BASE}overview/apps",
+    "Apps, what is wrong first",
+    "Registered apps and announced ones, with their hosts and the requests of the last minute.",
+    "gateway",
+    Access.SERVICE,
+    (ResponseSpec(200, "The first rows.", AppRows),),
+    query=TablePart,
+)
+HOST_ROWS = Operation(
+    "overview_hosts",
+    "GET",
+    f"{_BASE}overview/hosts",
+    "Hosts, what is wrong first",
+    "The hosts of this cluster, with the requests of the last minute.",
+    "gateway",
+    Access.SERVICE,
+    (ResponseSpec(200, "The first rows.", HostRows),),
+    query=HostTablePart,
+)
+CLUSTER_ROWS = Operation(
+    "overview_clusters",
+    "GET",
+    f"{_BASE}overview/clusters",
+    "Clusters and gateways",
+    "Their states and versions, and who forwards how much to whom.",
+    "gateway",
+    Access.SERVICE,
+    (ResponseSpec(200, "The clusters.", ClusterOverview),),
+)
+
+
+class OverviewApi:
+    """The tables of the page. The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self.bounds: tuple[Bound, ...] = (
+            (APP_ROWS, self._apps),
+            (HOST_ROWS, self._hosts),
+            (CLUSTER_ROWS, self._clusters),
+        )
+
+    async def _apps(self, call: Call) -> Reply:
+        asked: TablePart = call.query
+        gateway, wrong = self._gateway, dict[str, Severity]()
+        for one in gateway.watch.problems():
+            problem = one.problem
+            if problem.kind == SubjectKind.APP and problem.ended is None:
+                # The most urgent ones come first.
+                wrong.setdefault(problem.name, problem.severity)
+        view = None if gateway.directory is None else gateway.directory.view
+        table = AppTable(
+            desired_of(gateway),
+            (lambda app_id: None) if view is None else view.owner,
+            *(gateway.watch.hosts, gateway.watch.traffic, wrong),
+        )
+        return Reply(await _first("apps", table.all(), table, asked, table.row))
+
+    async def _hosts(self, call: Call) -> Reply:
+        asked: HostTablePart = call.query
+        table = HostTable(self._gateway.watch.traffic)
+        hosts = (one for one in self._gateway.hosts() if asked.app in ("", *one.apps))
+        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
+        offset, desired = time.time() - now, desired_of(self._gateway)
+
+        def row(host: HostRecord) -> dict[str, Any]:
+            return host_json(host, now, offset, dialled, desired) | table.counts(host)
+
+        return Reply(await _first("hosts", hosts, table, asked, row))
+
+    async def _clusters(self, call: Call) -> Reply:
+        gateway = self._gateway
+        watch, readiness = gateway.watch, gateway.readiness()
+        reports = watch.gateways()
+        own = reports[0][0]
+        view = None if gateway.directory is None else gateway.directory.view
+        listed = () if view is None or view.clusters is None else view.clusters.clusters
+        gateways = [
+            {
+                "gateway": report.gateway,
+                "cluster": report.cluster,
+                "version": report.version,
+                "mode": report.mode,
+                "current": current,
+                "forwards": dict(report.forwards),
+            }
+            for report, current in reports
+        ]
+        clusters = [
+            {
+                "cluster": cluster.id,
+                "state": cluster.state.value,
+                "addresses": [each.url for each in cluster.gateways],
+                "unreachable": dict(watch.unreachable.get(cluster.id, {})),
+            }
+            for cluster in listed
+        ]
+        return Reply(
+            {
+                "gateway": own.gateway,
+                "cluster": own.cluster,
+                "ready": readiness.ready,
+                "missing": list(readiness.missing),
+                "clusters": clusters,
+                "gateways": gateways,
+                "healthy": watch.hosts.healthy,
+                "hosts": watch.hosts.total,
+            }
+        )
+
+
+async def _first(
+    name: str,
+    rows: Iterable[T],
+    table: SortableTable[T],
+    asked: TablePart,
+    make: Callable[[T], dict[str, Any]],
+) -> dict[str, Any]:
+    """Return the first rows under a name, and how many there are."""
+    columns: dict[str, Column[T]] = {"": table.urgency, **table.columns}
+    column, text = asked.sort.removeprefix("-"), asked.match.lower()
+    if column not in columns:
+        message = f"sort: must be one of {', '.join(table.columns)}"
+        raise ApiError(400, "bad_parameter", message, parameter="sort")
+    first, found, total = await first_rows(
+        *(rows, columns[column], asked.limit),
+        lambda row: not text or table.matches(row, text),
+        largest=asked.sort.startswith("-"),
+        name=next(iter(table.columns.values())),
+    )
+    made = []
+    for row in first:
+        made.append(make(row))
+        await asyncio.sleep(0)
+    return {name: made, "found": found, "total": total}
+
+
+# ---- the stream ----
+
+MAX_STREAMS: Final = 50
+MAX_FOLLOWED: Final = 10
+"""Answers of one stream."""
+EVERY: Final = 1.0
+QUIET: Final = 5.0
+"""Seconds until an event without a change tells that the gateway still answers."""
+STREAM_SECONDS: Final = 3600.0
+"""After that the page shows its token again."""
+_PAUSE: Final = 500.0
+_MOST_PAUSE: Final = 2.5
+"""An answer is made anew after so many times the time that it took, but within these seconds."""
+_LONG: Final = 0.02
+_REST: Final = 20.0
+"""After an answer that took longer than that, no stream has another such answer made for so many
+times as long. So traffic goes first."""
+_PASSING: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
+"""What time alone changes: durations, and the last digits of times, which come from two clocks."""
+
+
+class Followed(models.Model):
+    """The answers that a stream has."""
+
+    of: str = Field(
+        min_length=1,
+        max_length=4000,
+        description=f"Paths below `{_BASE}`, with their queries, separated by spaces.",
+        examples=["problems hosts?limit=100"],
+    )
+
+
+LIVE = Operation(
+    "follow",
+    "GET",
+    f"{_BASE}live",
+    "Answers of other operations, again when they change",
+    'Server-sent events: `{"time": ..., "may_write": ..., "answers": {PATH: ANSWER}}`. The first '
+    "one has all answers, the others those that have changed since, at most once a second. Who "
+    "reads slowly gets the newest only. Durations alone are no change.",
+    "gateway",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "The events."),
+        ResponseSpec(503, f"{MAX_STREAMS} streams are open, or the gateway ends.", models.Error),
+    ),
+    query=Followed,
+    media_type="text/event-stream",
+)
+
+
+@dataclass(slots=True)
+class _Answer:
+    """The answer of an operation, for all streams that follow it.
+
+    Attributes:
+        version: it rises with each change.
+        lasting: a hash of the text without what time alone changes.
+        due: the monotonic time from which on it is made anew.
+        seconds: how long that took the last time.
+    """
+
+    streams: int = 0
+    version: int = 0
+    text: str = ""
+    lasting: int = 0
+    due: float = 0.0
+    seconds: float = 0.0
+
+
+class LiveStreams:
+    """Streams the answers of these operations, as far as they are JSON and free of charge."""
+
+    def __init__(self, bounds: Iterable[Bound]) -> None:
+        self._reads = [
+            (operation.pattern, operation, do)
+            for operation, do in bounds
+            if (operation.method, operation.media_type) == ("GET", "application/json")
+            and not operation.metered
+            and operation.needs is Right.READ
+        ]
+        self._answers: dict[tuple[str | None, str], _Answer] = {}
+        self._open = 0
+        self._rested = 0.0
+        self._making = asyncio.Lock()
+        self._ending = asyncio.Event()
+
+    async def end(self, application: web.Application) -> None:
+        """End all streams, so that their pages turn to the next generation."""
+        self._ending.set()
+
+    async def stream(self, call: Call) -> web.StreamResponse:
+        """Answer a request for a stream, until its reader has gone."""
+        request, paths = call.request, tuple(dict.fromkeys(call.query.of.split()))
+        if len(paths) > MAX_FOLLOWED:
+            message = f"of: a stream has {MAX_FOLLOWED} answers at most"
+            raise ApiError(400, "bad_parameter", message, parameter="of")
+        if self._open >= MAX_STREAMS or self._ending.is_set():
+            why = "the gateway ends" if self._ending.is_set() else f"{MAX_STREAMS} pages are open"
+            raise ApiError(503, "no_stream", f"{why}; ask again", fields={"Retry-After": "5"})
+        # A proxy in front would collect the events.
+        fields = {"Content-Type": LIVE.media_type, "X-Accel-Buffering": "no"}
+        response = web.StreamResponse(headers=fields)
+        add_fields(response, request)
+        # By address, for one of them is explained to each caller as if it sent the request.
+        followed = {
+            path: self._answers.setdefault((request.remote, path), _Answer()) for path in paths
+        }
+        self._open += 1
+        for answer in followed.values():
+            answer.streams += 1
+        try:
+            await response.prepare(request)
+            if request.method == "GET":
+                await self._send(response, call, followed)
+        except ConnectionError:
+            pass  # the reader has gone
+        finally:
+            self._open -= 1
+            for path, answer in followed.items():
+                answer.streams -= 1
+                if not answer.streams:
+                    del self._answers[request.remote, path]
+        return response
+
+    async def _send(
+        self, response: web.StreamResponse, call: Call, followed: dict[str, _Answer]
+    ) -> None:
+        loop, request = asyncio.get_running_loop(), call.request
+        end = loop.time() + min(STREAM_SECONDS, call.service.ends - time.time())
+        may_write = json.dumps(call.service.issuer != READER)
+        sent = dict.fromkeys(followed, 0)
+        sent_at = 0.0
+        while not self._ending.is_set() and loop.time() < end:
+            if (transport := request.transport) is None:
+                return
+            # A newer event would only wait behind one that the reader has not taken yet.
+            if not transport.get_write_buffer_size():
+                for path, answer in followed.items():
+                    await self._renew(answer, path, call)
+                changed = [path for path in followed if sent[path] != followed[path].version]
+                if changed or loop.time() - sent_at >= QUIET:
+                    answers = ",".join(f"{json.dumps(p)}:{followed[p].text}" for p in changed)
+                    head = f'"time":"{rfc3339(time.time())}","may_write":{may_write}'
+                    event = f'{{{head},"answers":{{{answers}}}}}'
+                    sent |= {path: followed[path].version for path in changed}
+                    sent_at = loop.time()
+                    await response.write(f"data: {event}\n\n".encode())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(EVERY):
+                    await self._ending.wait()
+
+    async def _renew(self, answer: _Answer, path: str, call: Call) -> None:
+        """Make an answer anew, if it is due and no other stream has done it meanwhile."""
+        loop = asyncio.get_running_loop()
+        async with self._making:
+            begun = loop.time()
+            if begun < answer.due or (answer.seconds > _LONG and begun < self._rested):
+                return
+            made = await or_error(self._answer(path, call), call.request, f"{_BASE}{path}")
+            assert isinstance(made, web.Response)
+            await asyncio.sleep(0)
+            text = (made.text or "null").strip()
+            lasting = hash(_PASSING.sub("", text))
+            if lasting != answer.lasting:
+                answer.version += 1
+            answer.text, answer.lasting = text, lasting
+            now = loop.time()
+            answer.seconds = now - begun
+            answer.due = now + min(_MOST_PAUSE, max(EVERY / 2, _PAUSE * answer.seconds))
+            if answer.seconds > _LONG:
+                self._rested = now + _REST * answer.seconds
+            # Traffic has its turn before the next answer, whichever stream makes it.
+            await asyncio.sleep(0)
+
+    async def _answer(self, followed: str, call: Call) -> web.StreamResponse:
+        path, _, query = f"{_BASE}{followed}".partition("?")
+        for pattern, operation, do in self._reads:
+            if pattern.fullmatch(path):
+                asked = Call(call.request, call.caller, *arguments(operation, path, query), None)
+                return response_of(await do(asked))
+        raise web.HTTPNotFound

@@ -1,0 +1,58 @@
+"""`smartgw top`: the views of the page in a terminal, always up to date (contract 17.22)."""
+
+import argparse
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from smartgw.base.build.extras import install_command
+from smartgw.cli.client import GATEWAY, WHERE, endpoints
+from smartgw.cli.credentials import TOKEN_VARIABLE
+from smartgw.cli.errors import CommandError
+
+HELP = "show problems, apps, hosts and events live, on the whole terminal"
+EXAMPLES = f"""\
+The arrows choose a view and a row, Enter shows more, ? lists the keys. It changes nothing, and
+shows the command that would.
+
+{WHERE}"""
+SECONDS = 2.0
+"""A gateway that takes longer is named as silent."""
+
+ARGUMENTS = GATEWAY
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.json or not sys.stdout.isatty():
+        raise CommandError("this is for a terminal; run: smartgw status --json")
+    try:
+        import textual  # noqa: F401
+    except ModuleNotFoundError:
+        raise CommandError(
+            f"needs textual; run: {install_command('terminal')}, or without it: "
+            "smartgw status --watch"
+        ) from None
+    from smartgw.features.dashboard.cli.top_screen import Top
+
+    gateways = [replace(gateway, timeout=SECONDS) for gateway in endpoints(args)]
+    Top(gateways, lambda words: _printed(words, args)).run()
+    return 0
+
+
+def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
+    """Return what a command prints about the same gateways."""
+    named = {"--endpoint": args.endpoint, "--dir": args.dir, "--token-file": args.token_file}
+    where = [part for flag, value in named.items() if value for part in (flag, str(value))]
+    # Others may see arguments, but not the environment.
+    token = {TOKEN_VARIABLE: args.token} if args.token else {}
+    done = subprocess.run(
+        [sys.executable, "-Pm", "smartgw", *words, *where],
+        env=os.environ | token,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    return done.stdout

@@ -1,0 +1,273 @@
+"""The screen of `smartgw top`, drawn with Textual (contract 17.22)."""
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Final
+
+from rich.text import Text
+from textual.app import App, ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import VerticalScroll
+from textual.message import Message
+from textual.screen import ModalScreen
+from textual.widgets import DataTable, Input, Static
+
+from smartgw.cli.client import ApiEndpoint
+from smartgw.cli.output import clean
+from smartgw.features.dashboard.cli.top_views import VIEWS, Shown, View, ViewRow, arranged, load
+
+SECONDS: Final = 2.0
+"""Between two looks."""
+KEYS: Final = """\
+↑ ↓        one row up or down; PageUp, PageDown, Home and End go further
+← →        the view before and after
+Enter      more about the row: what the command in the title prints
+/          show only rows with these words; Escape shows all again
+s          sort by the next column; after the last one what is wrong is first
+?          these keys
+q          end
+
+Nothing is changed from here. The last line has the command that would change
+the row, to copy.
+"""
+
+
+class Rows(DataTable[Text]):
+    """The table of a view."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("left", "app.turn(-1)"),
+        Binding("right", "app.turn(1)"),
+    ]
+
+
+class Sheet(ModalScreen[None]):
+    """A text over the whole screen, until it is closed."""
+
+    CSS = "Sheet { background: $background; } #title { text-style: bold; }"
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,enter,q,question_mark", "dismiss")]
+
+    def __init__(self, title: str, text: str) -> None:
+        super().__init__()
+        self._title, self._text = title, text
+
+    def compose(self) -> ComposeResult:
+        yield Static(f"{self._title}   (Escape: back)\n", markup=False, id="title")
+        with VerticalScroll():
+            yield Static(self._text, markup=False, id="text")
+
+    def tell(self, text: str) -> None:
+        """Show another text."""
+        self.query_one("#text", Static).update(Text(text))
+
+
+class Top(App[None]):
+    """Shows the views.
+
+    Args:
+        gateways: those to ask.
+        run: runs a command of `smartgw` and returns what it prints.
+    """
+
+    AUTO_FOCUS = "Rows"
+    ENABLE_COMMAND_PALETTE = False
+    CSS = """
+    #state, #views, #missing { height: 1; }
+    #missing, #filter { display: none; }
+    #filter { height: 1; border: none; padding: 0; }
+    #about { height: 7; border-top: solid $foreground; }
+    Rows { height: 1fr; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("slash", "filter"),
+        Binding("escape", "all"),
+        Binding("s", "sort"),
+        Binding("question_mark", "keys"),
+        Binding("q", "quit"),
+    ]
+
+    @dataclass
+    class Looked(Message):
+        """The gateways have answered for a view."""
+
+        view: View
+        shown: Shown
+
+    @dataclass
+    class Failed(Message):
+        """There will be no further look."""
+
+        error: Exception
+
+    @dataclass
+    class Printed(Message):
+        """A command has ended that a sheet waits for."""
+
+        sheet: Sheet
+        text: str
+
+    def __init__(
+        self, gateways: Sequence[ApiEndpoint], run: Callable[[Sequence[str]], str]
+    ) -> None:
+        super().__init__(ansi_color=True)
+        self._gateways = gateways
+        self._run_command = run
+        self._view = VIEWS[0]
+        self._shown: Shown | None = None
+        self._rows: Mapping[str, ViewRow] = {}
+        self._column: int | None = None
+        self._counted = (0.0, 0)
+        self._wake = threading.Event()
+
+    def compose(self) -> ComposeResult:
+        yield Static(id="state")
+        yield Static(id="views")
+        yield Static(id="missing")
+        yield Input(id="filter", placeholder="words", compact=True)
+        yield Rows(cursor_type="row")
+        yield Static(id="about")
+
+    def on_mount(self) -> None:
+        self._open(VIEWS[0])
+        # A daemon, so that nobody waits at the end for a gateway that does not answer.
+        threading.Thread(target=self._look, daemon=True).start()
+
+    def _look(self) -> None:
+        try:
+            while self.is_running:
+                self._wake.clear()
+                view = self._view
+                self.post_message(self.Looked(view, load(view, self._gateways)))
+                self._wake.wait(SECONDS)
+        except Exception as error:
+            self.post_message(self.Failed(error))
+
+    # ---- keys ----
+
+    def action_turn(self, by: int) -> None:
+        self.action_all()
+        self._open(VIEWS[(VIEWS.index(self._view) + by) % len(VIEWS)])
+
+    def action_sort(self) -> None:
+        following = 0 if self._column is None else self._column + 1
+        self._column = following if following < len(self._view.heads) else None
+        self._draw_heads()
+        self._draw()
+
+    def action_filter(self) -> None:
+        field = self.query_one("#filter", Input)
+        field.display = True
+        field.focus()
+
+    def action_all(self) -> None:
+        field = self.query_one("#filter", Input)
+        field.value = ""
+        field.display = False
+        self.query_one(Rows).focus()
+
+    def action_keys(self) -> None:
+        self.push_screen(Sheet("Keys", KEYS))
+
+    def on_input_changed(self) -> None:
+        self._draw()
+
+    def on_input_submitted(self) -> None:
+        self.query_one(Rows).focus()
+
+    def on_data_table_row_highlighted(self, event: Rows.RowHighlighted) -> None:
+        self._tell_about(event.row_key.value)
+
+    def on_data_table_row_selected(self, event: Rows.RowSelected) -> None:
+        row = self._rows.get(event.row_key.value or "")
+        if row is None:
+            return
+        if not row.more:
+            self.push_screen(Sheet(self._view.title, clean(row.text)))
+            return
+        sheet = Sheet(" ".join(("smartgw", *map(clean, row.more))), "Loading ...")
+        self.push_screen(sheet)
+
+        def run() -> None:
+            self.post_message(self.Printed(sheet, self._run_command(row.more)))
+
+        threading.Thread(target=run, daemon=True).start()
+
+    def on_top_failed(self, message: Failed) -> None:
+        raise message.error
+
+    # ---- drawing ----
+
+    def on_top_printed(self, message: Printed) -> None:
+        if message.sheet.is_current:
+            message.sheet.tell(message.text)
+
+    def on_top_looked(self, message: Looked) -> None:
+        if message.view is not self._view:
+            return
+        self._shown = message.shown
+        now, (before, count) = time.monotonic(), self._counted
+        rate = (message.shown.requests - count) / (now - before)
+        self._counted = now, message.shown.requests
+        # The first look has none before it, and a gateway that was restarted counts anew.
+        told = f" · {rate:,.0f} requests/s" if before and rate >= 0 else ""
+        self.query_one("#state", Static).update(
+            Text(f"Smart Gateway   {message.shown.state}{told}")
+        )
+        missing = self.query_one("#missing", Static)
+        missing.update(Text(message.shown.missing))
+        missing.display = bool(message.shown.missing)
+        self._draw()
+
+    def _open(self, view: View) -> None:
+        self._view, self._shown, self._column = view, None, None
+        names = (f"[{one.title}]" if one is view else f" {one.title} " for one in VIEWS)
+        self.query_one("#views", Static).update(Text("".join(names) + "   ? keys"))
+        self._draw_heads()
+        self._draw()
+        self._wake.set()
+
+    def _draw_heads(self) -> None:
+        table = self.query_one(Rows)
+        table.clear(columns=True)
+        self._rows = {}
+        for place, head in enumerate(self._view.heads):
+            table.add_column(f"{head} ▲" if place == self._column else head, key=head)
+
+    def _draw(self) -> None:
+        """Change the cells that differ. Only other rows, or another order, fill the table anew."""
+        table, words = self.query_one(Rows), self.query_one("#filter", Input).value
+        found = () if self._shown is None else arranged(self._shown.rows, words, self._column)
+        before, self._rows = self._rows, {row.key: row for row in found}
+        if [*before] == [*self._rows]:
+            for row, old in zip(found, before.values(), strict=True):
+                for head, cell, last in zip(
+                    self._view.heads, _cells(row), _cells(old), strict=True
+                ):
+                    if cell != last:
+                        table.update_cell(row.key, head, cell, update_width=True)
+        else:
+            place = table.cursor_row
+            kept = [*before][place] if place < len(before) else None
+            table.clear()
+            for row in found:
+                table.add_row(*_cells(row), key=row.key)
+            if kept in self._rows:
+                table.move_cursor(row=table.get_row_index(kept))
+        keys = [*self._rows]
+        self._tell_about(keys[table.cursor_row] if table.cursor_row < len(keys) else None)
+
+    def _tell_about(self, key: str | None) -> None:
+        row = self._rows.get(key or "")
+        if row is not None:
+            change = f"\nTo change it: {clean(row.change)}" if row.change else ""
+            text = "\n".join(map(clean, row.text.split("\n"))) + change
+        else:
+            text = "Loading ..." if self._shown is None else "There are none."
+        self.query_one("#about", Static).update(Text(text))
+
+
+def _cells(row: ViewRow) -> list[Text]:
+    style = "bold" if row.wrong else ""
+    return [Text(clean(str(cell)), style, no_wrap=True) for cell in row.cells]

@@ -1,0 +1,158 @@
+"""Sorts and filters the apps and hosts of a gateway, as operators see them (contract 17.15).
+
+There may be 100,000 apps. So they are looked at in slices, and only the rows shown are made.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, Protocol, TypeVar
+
+from smartgw.base.telemetry.problem import Severity
+from smartgw.base.telemetry.traffic_counts import HostCounts, median_ms
+from smartgw.control.health.traffic import TrafficWatch
+from smartgw.control.health.traffic_history import is_failure
+from smartgw.features.hosts.problems import HostWatch
+from smartgw.state.desired import Desired
+from smartgw.state.kinds import App
+from smartgw_hosts.registry.records import HostRecord, HostState
+
+T = TypeVar("T")
+R_contra = TypeVar("R_contra", contravariant=True)
+Column = Callable[[T], Any]
+"""Returns a cell of a row: a text, a number or None."""
+
+
+class SortableTable(Protocol[R_contra]):
+    """The rows of a table have any type. Only those that are shown are made."""
+
+    @property
+    def columns(self) -> Mapping[str, Column[R_contra]]:
+        """The columns to sort by. The first is the id, which decides ties."""
+
+    def urgency(self, row: R_contra) -> tuple[int, str]:
+        """Return a key that sorts what is wrong first, then by id."""
+
+    def matches(self, row: R_contra, text: str) -> bool:
+        """Return whether a row has this text. It is in lower case."""
+
+
+_CALM: Final = {HostState.HEALTHY: 2, HostState.DRAINED: 1}
+
+
+class AppTable:
+    """The registered apps, and those that hosts announce, by id.
+
+    Args:
+        owner: returns the owner cluster of an app.
+        wrong: the severity of the worst problem by app.
+    """
+
+    def __init__(
+        self,
+        desired: Desired | None,
+        owner: Callable[[str], str | None],
+        hosts: HostWatch,
+        traffic: TrafficWatch,
+        wrong: Mapping[str, Severity],
+    ) -> None:
+        self._desired = Desired() if desired is None else desired
+        self._hosts = hosts
+        self._traffic = traffic
+        self._wrong = wrong
+        self.columns: Mapping[str, Column[str]] = {
+            "app_id": str,
+            "state": lambda app_id: (app := self._desired.app(app_id)) and app.state.value,
+            "problem": lambda app_id: self._wrong.get(app_id),
+            "owner": owner,
+            "healthy": lambda app_id: hosts.of_app(app_id)[0],
+            "hosts": lambda app_id: hosts.of_app(app_id)[1],
+            "requests": lambda app_id: self._total(app_id).requests,
+            "failed": self._failed,
+            "median_ms": lambda app_id: _median(self._total(app_id)),
+            "limit": lambda app_id: (app := self._desired.app(app_id)) and app.limit,
+        }
+
+    def all(self) -> Iterator[str]:
+        """Yield all ids."""
+        for app in self._desired.all_of(App):
+            yield app.app_id
+        for app_id in self._hosts.apps:
+            if self._desired.app(app_id) is None:
+                yield app_id
+
+    def urgency(self, app_id: str) -> tuple[int, str]:
+        """See `SortableTable`."""
+        if severity := self._wrong.get(app_id):
+            return severity.rank, app_id
+        healthy, known = self._hosts.of_app(app_id)
+        return (5 if healthy == known else 4 if healthy else 3), app_id
+
+    def matches(self, app_id: str, text: str) -> bool:
+        """See `SortableTable`. Ids, hostnames and the severity of its problem count."""
+        app = self._desired.app(app_id)
+        names = () if app is None else app.claims
+        return (
+            text in app_id.lower()
+            or any(text in name for name in names)
+            or text == self._wrong.get(app_id)
+        )
+
+    def row(self, app_id: str) -> dict[str, Any]:
+        """Return the cells of a row."""
+        return {name: column(app_id) for name, column in self.columns.items()}
+
+    def _total(self, app_id: str) -> HostCounts:
+        return self._traffic.minute(app_id).total()
+
+    def _failed(self, app_id: str) -> int:
+        minute = self._traffic.minute(app_id)
+        errors = minute.errors.items()
+        own = sum(count for reason, count in errors if is_failure(reason))
+        return minute.total().failed + own
+
+
+class HostTable:
+    """All hosts. `traffic` has the requests of the last minute."""
+
+    def __init__(self, traffic: TrafficWatch) -> None:
+        self._traffic = traffic
+        self.columns: Mapping[str, Column[HostRecord]] = {
+            "host_id": lambda host: host.host_id,
+            "state": lambda host: str(host.state),
+            "reason": lambda host: host.reason,
+            "since": lambda host: host.since,
+            "apps": lambda host: len(host.apps),
+            "address": lambda host: host.address,
+            "requests": lambda host: self.total(host).requests,
+            "failed": lambda host: self.total(host).failed,
+            "median_ms": lambda host: _median(self.total(host)),
+        }
+
+    def urgency(self, host: HostRecord) -> tuple[int, str]:
+        """See `SortableTable`."""
+        return _CALM.get(host.state, 0), host.host_id
+
+    def matches(self, host: HostRecord, text: str) -> bool:
+        """See `SortableTable`. All visible cells count."""
+        cells = host.host_id, str(host.state), host.reason, host.address, *host.apps
+        return any(text in cell.lower() for cell in cells)
+
+    def counts(self, host: HostRecord) -> dict[str, Any]:
+        """Return the counted cells of a row."""
+        total = self.total(host)
+        return {
+            "requests": total.requests,
+            "failed": total.failed,
+            "median_ms": _median(total),
+        }
+
+    def total(self, host: HostRecord) -> HostCounts:
+        """Return the answers of a host for all of its apps."""
+        total = HostCounts()
+        for app_id in host.apps:
+            if (counts := self._traffic.minute(app_id).hosts.get(host.host_id)) is not None:
+                total.add(counts)
+        return total
+
+
+def _median(counts: HostCounts) -> float | None:
+    return round(median_ms(counts.times), 1) if counts.times else None

@@ -1,0 +1,1 @@
+"""Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""

@@ -1,0 +1,1 @@
+"""API operations for zones, DNSSEC and DNS queries."""

@@ -1,0 +1,246 @@
+"""The API's operations on the keys of zones, and the check of a zone (contract 8.8 to 8.10)."""
+
+import asyncio
+import base64
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final
+
+from pydantic import Field
+
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.responses import ApiError, rfc3339
+from smartgw.features.dns.api.dnssec_models import SigningResource, ZoneCheck
+from smartgw.features.dns.api.models import is_set, origin_of, unknown_zone
+from smartgw.features.dns.api.resolve import Flag
+from smartgw.features.dns.api.writes import ZoneWrites
+from smartgw.features.dns.service import Nameserver
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dnssec.delegations import matches, own_parent
+from smartgw_dns.dnssec.signed_zone import SignedZone
+from smartgw_dns.dnssec.signer import ALGORITHM, SHA256, ds_of, key_tag
+from smartgw_dns.dnssec.signing import WEEK, SigningState, UnsafeStep, ZoneKey, next_step
+from smartgw_dns.zones.edits import is_higher
+from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.zone import Zone
+
+_FIRST_STEP: Final = 2.0
+"""Seconds that a response waits for the step that follows a request."""
+_NO_KEY: Final = "has a DS that matches no key of the zone"
+
+
+class Forced(Model):
+    """Whether to skip the waits that keep a zone valid."""
+
+    force: Flag = Field(
+        default="false",
+        description="`true` waits for neither the parent nor caches. Resolvers may fail.",
+        examples=["false"],
+    )
+
+
+class Unsigning(Forced):
+    """When signing ends."""
+
+    when_safe: Flag = Field(
+        default="false",
+        description="`true` asks the parent to remove the DS, and ends signing after that.",
+        examples=["true"],
+    )
+
+
+_PATH = "/api/v3/dns/zones/{zone}/dnssec"
+_STATE = ResponseSpec(200, "The keys of the zone, and the next step.", SigningResource)
+_UNSAFE = ResponseSpec(409, "The step could make answers bogus.", models.Error)
+_AWAY = ResponseSpec(503, "The zones are not known, or cannot be changed now.", models.Error)
+
+READ_SIGNING = Operation(
+    *("read_signing", "GET", _PATH, "The keys of a zone"),
+    "With the DS for the registrar. Private keys are never shown.",
+    *("zones", Access.SERVICE, (_STATE, _AWAY)),
+)
+SIGN_ZONE = Operation(
+    *("sign_zone", "PUT", _PATH, "Sign a zone"),
+    "Safe to repeat. `force` offers the DS at once, for a zone that no resolver has cached.",
+    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    query=Forced,
+)
+ROLL_ZONE_KEY = Operation(
+    *("roll_zone_key", "POST", f"{_PATH}/roll", "Replace the key of a zone"),
+    "Both keys sign until the old DS has left all caches. During that, `force` drops the old key.",
+    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    query=Forced,
+)
+UNSIGN_ZONE = Operation(
+    *("unsign_zone", "DELETE", _PATH, "Stop signing a zone"),
+    "409 `ds_present` until the DS has been away from the parent for its TTL.",
+    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    query=Unsigning,
+)
+CHECK_ZONE = Operation(
+    *("check_zone", "GET", "/api/v3/dns/zones/{zone}/check", "Check a zone at its name servers"),
+    "Asks each name server for the serial, and each server of the parent for the DS.",
+    *("zones", Access.SERVICE, (ResponseSpec(200, "Their answers.", ZoneCheck), _AWAY)),
+)
+
+
+class DnssecApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, writes: ZoneWrites, audit: Audit) -> None:
+        self._writes, self._audit = writes, audit
+        self.bounds: tuple[Bound, ...] = (
+            (READ_SIGNING, self._read),
+            (SIGN_ZONE, self._sign),
+            (ROLL_ZONE_KEY, self._roll),
+            (UNSIGN_ZONE, self._unsign),
+            (CHECK_ZONE, self._check),
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        return Reply(self._shown(origin_of(call)))
+
+    async def _sign(self, call: Call) -> Reply:
+        origin, force = origin_of(call), is_set(call.query.force)
+        return await self._take(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
+
+    async def _roll(self, call: Call) -> Reply:
+        origin, force = origin_of(call), is_set(call.query.force)
+        return await self._take(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
+
+    async def _unsign(self, call: Call) -> Reply:
+        origin, force = origin_of(call), is_set(call.query.force)
+        when_safe = is_set(call.query.when_safe)
+        if force and when_safe:
+            message = "force and when_safe exclude each other"
+            raise ApiError(400, "bad_parameter", message, parameter="force")
+
+        def unsign(dns: Nameserver) -> Awaitable[None]:
+            return dns.keys.withdraw(origin) if when_safe else dns.keys.unsign(origin, force=force)
+
+        return await self._take(call, "zone.unsign", unsign)
+
+    async def _take(
+        self, call: Call, action: str, step: Callable[[Nameserver], Awaitable[None]]
+    ) -> Reply:
+        origin = origin_of(call)
+
+        async def attempt(dns: Nameserver) -> None:
+            before = self._shown(origin)
+            await step(dns)
+            if (after := self._shown(origin)) != before:
+                subject = {"zone": text_of(origin)}
+                if is_set(call.query.force):
+                    subject["force"] = "true"
+                await self._audit.note(
+                    call.service, call.request_id, action, subject, before, after
+                )
+
+        await self._writes.take_step(origin, attempt)
+        # The upkeep would take it a moment later. So the response can name the next date.
+        with contextlib.suppress(TimeoutError, Conflict, StateUnavailable, UnsafeStep):
+            async with asyncio.timeout(_FIRST_STEP):
+                await self._writes.known().keys.step(origin)
+        return Reply(self._shown(origin))
+
+    async def _check(self, call: Call) -> Reply:
+        origin, dns = origin_of(call), self._writes.known()
+        zone, survey = self._zone(origin), dns.keys.survey
+        (secondaries, named), parent = await asyncio.gather(
+            survey.serials(zone), survey.parent(origin)
+        )
+        dns.hasten(origin)
+        now = self._zone(origin)
+        servers = [
+            {"server": server, "serial": said.serial, "fault": _serial_fault(said, zone, now)}
+            for server, said in (named | secondaries).items()
+        ]
+        above = [
+            {
+                "server": server,
+                "key_tags": sorted({int.from_bytes(ds[:2]) for ds in said.ds}),
+                "fault": _ds_fault(said, now),
+            }
+            for server, said in parent.items()
+        ]
+        problems = [f"{one['server']} {one['fault']}" for one in servers if one["fault"]]
+        problems += [
+            f"{one['server']} of the parent {one['fault']}" for one in above if one["fault"]
+        ]
+        problems += _own_problems(dns, now, parent_found=bool(parent))
+        body = {"serial": zone.serial, "servers": servers, "parent": above, "problems": problems}
+        return Reply({**body, "dnssec": self._shown(origin)})
+
+    def _zone(self, origin: bytes) -> Zone:
+        zone = self._writes.known().zones.catalog.zones.get(origin)
+        if zone is None:
+            raise unknown_zone(origin)
+        return zone
+
+    def _shown(self, origin: bytes) -> dict[str, Any]:
+        zone, dns = self._zone(origin), self._writes.known()
+        signing, ours = dns.keys.signing(origin), own_parent(dns.zones.catalog, origin) is not None
+        return {
+            "zone": text_of(origin),
+            "state": SigningState.UNSIGNED if signing is None else signing.state,
+            "keys": []
+            if signing is None
+            else [_key_json(origin, key, wanted=key is signing.wanted) for key in signing.keys],
+            "own_parent": ours,
+            "renews_at": signing and rfc3339(signing.renewed + WEEK),
+            "expires_at": rfc3339(zone.signer.validity[1])
+            if isinstance(zone, SignedZone)
+            else None,
+            "next": signing and next_step(signing, dns.keys.wall(), own_parent=ours),
+        }
+
+
+def _key_json(origin: bytes, key: ZoneKey, *, wanted: bool) -> dict[str, Any]:
+    tag, digest = key_tag(key.dnskey), ds_of(origin, key.dnskey)[4:].hex()
+    return {
+        "key_tag": tag,
+        "algorithm": ALGORITHM,
+        "digest_type": SHA256,
+        "digest": digest,
+        "flags": int.from_bytes(key.dnskey[:2]),
+        "public_key": base64.b64encode(key.dnskey[4:]).decode(),
+        "ds": f"{tag} {ALGORITHM} {SHA256} {digest}",
+        "wanted": wanted,
+        "at_parent": key.at_parent,
+    }
+
+
+def _silence(said: DnsAnswer) -> str:
+    known = {"timeout": "does not answer", "no address": "has no public address"}
+    return known.get(said.rcode, f"does not serve the zone ({said.rcode})")
+
+
+def _serial_fault(said: DnsAnswer, before: Zone, after: Zone) -> str | None:
+    """Compare a server's serial with the versions in force before and after it was asked."""
+    if said.serial is None:
+        return _silence(said)
+    if is_higher(said.serial, after.serial):
+        return "has a higher serial than ours"
+    return "is behind" if is_higher(before.serial, said.serial) else None
+
+
+def _ds_fault(said: DnsAnswer, zone: Zone) -> str | None:
+    if not said.answers:
+        return _silence(said)
+    dnskeys = zone.signer.dnskeys if isinstance(zone, SignedZone) else ()
+    fitting = any(matches(zone.origin, key, ds) for key in dnskeys for ds in said.ds)
+    return _NO_KEY if said.ds and not fitting else None
+
+
+def _own_problems(dns: Nameserver, zone: Zone, *, parent_found: bool) -> Iterator[str]:
+    if fault := dns.zones.faults.get(zone.origin):
+        yield f"the zone is not in force as last written: {fault}"
+    if isinstance(zone, SignedZone):
+        if not parent_found:
+            yield "the name servers of the parent cannot be found; see domains.resolvers"
+        if zone.signing.is_overdue(dns.keys.wall()):
+            yield "the signatures were not renewed in time; see smartgw status"

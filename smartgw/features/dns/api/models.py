@@ -1,0 +1,561 @@
+"""Converts zones and records to the API's JSON and back (contract 8.6, 10.3).
+
+Errors name the invalid member or parameter.
+"""
+
+import base64
+import heapq
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Annotated, Any, Final, TypeVar
+
+from pydantic import Field
+
+from smartgw.control.api.fields import Model, NextCursor, Page, StoredObject, StoredPage
+from smartgw.control.api.operations import Call
+from smartgw.control.api.resources import etag_of, updated_at
+from smartgw.control.api.responses import ApiError, BadBody, Fault, Faults, parameter
+from smartgw.features.dns.api.dnssec_models import ZoneAtSecondary
+from smartgw.features.dns.api.resolve import Flag
+from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.service import Nameserver
+from smartgw_dns.dnssec.signing import SigningState
+from smartgw_dns.zones import master, provider_files
+from smartgw_dns.zones.catalog import AAAA, A
+from smartgw_dns.zones.changes import Effect
+from smartgw_dns.zones.edits import Change, difference, edit_serial, is_higher, next_serial
+from smartgw_dns.zones.lint import Finding, lint
+from smartgw_dns.zones.master import MasterRefused, rdata_text
+from smartgw_dns.zones.names import LONGEST, ROOT, order, text_of, within
+from smartgw_dns.zones.records import (
+    RecordRefused,
+    absolute,
+    distinct,
+    read_name,
+    read_rdata,
+    read_rrset,
+    read_type,
+)
+from smartgw_dns.zones.zone import NS, SOA, RRset, Zone, type_text
+
+MOST_RECORDS = 1_000
+MOST_CHANGES = 1_000
+
+Name = Annotated[str, Field(min_length=1, max_length=1_100)]
+TypeName = Annotated[str, Field(min_length=1, max_length=20)]
+Seconds = Annotated[int, Field(ge=0, le=2_147_483_647)]
+Rdata = Annotated[str, Field(max_length=60_000)]
+_NAME_TEXT = "The owner, absolute: `www.example.com.`"
+_RDATA_TEXT = "The rdata of each record in presentation form, names absolute."
+_SERVERS = ["ns1.example.com.", "ns2.example.com."]
+_ETAG_TEXT = "As in the field ETag, unquoted; of the whole zone."
+
+
+class DryRun(Model):
+    """Whether to check the change without storing it."""
+
+    dry_run: Flag = Field(
+        default="false",
+        description="`true` stores nothing and tells what would change.",
+        examples=["true"],
+    )
+
+
+class ZoneDeletion(DryRun):
+    """How to delete a zone."""
+
+    force: Flag = Field(
+        default="false",
+        description="`true` deletes a signed zone even if resolvers may have its DS.",
+        examples=["false"],
+    )
+
+
+class ZoneExport(Model):
+    """What a master file contains."""
+
+    signed: Flag = Field(
+        default="false",
+        description="`true` adds the keys, signatures and NSEC records of a signed zone.",
+        examples=["false"],
+    )
+
+
+class ZoneBrief(StoredObject):
+    """A zone in a list."""
+
+    zone: str = Field(examples=["example.com."])
+    serial: int = Field(ge=0, examples=[1_800_000_000])
+    records: int = Field(ge=0, examples=[42])
+    dnssec: SigningState = Field(examples=["unsigned"])
+    secondaries: list[ZoneAtSecondary]
+
+
+class ZoneList(StoredPage):
+    """A page of zones, sorted by name."""
+
+    zones: list[ZoneBrief]
+
+
+class ZoneWrite(Model):
+    """The name servers and the SOA values of a zone. The serial increases automatically."""
+
+    nameservers: list[Name] = Field(
+        min_length=1,
+        max_length=16,
+        examples=[_SERVERS],
+        description="Its name servers, absolute; the first is the SOA's.",
+    )
+    contact: Name | None = Field(
+        default=None,
+        examples=["hostmaster@example.com"],
+        description="Who is responsible; null: hostmaster at the zone.",
+    )
+    ttl: Seconds = Field(default=3_600, description="Of the SOA and of the name servers.")
+    refresh: Seconds = Field(default=7_200, description="For secondaries, as the next two.")
+    retry: Seconds = Field(default=900)
+    expire: Seconds = Field(default=1_209_600)
+    minimum: Seconds = Field(
+        default=300, description="For how long it may be kept that a name is not there."
+    )
+
+
+class ZoneResource(ZoneBrief):
+    """A zone, as in force at this gateway."""
+
+    nameservers: list[str] = Field(examples=[_SERVERS])
+    contact: str = Field(examples=["hostmaster.example.com."])
+    ttl: int = Field(examples=[3_600])
+    refresh: int = Field(examples=[7_200])
+    retry: int = Field(examples=[900])
+    expire: int = Field(examples=[1_209_600])
+    minimum: int = Field(examples=[300])
+
+
+class RRsetResource(Model):
+    """The records of one type at a name."""
+
+    name: str = Field(examples=["www.example.com."])
+    type: str = Field(examples=["A"])
+    ttl: int = Field(examples=[300])
+    rdata: list[str] = Field(examples=[["192.0.2.10"]])
+
+
+class RRsetsPage(Page):
+    """Selects a page of a zone's record sets, in canonical order."""
+
+    name: Name | None = Field(
+        default=None, description="Only those at this name.", examples=["www.example.com."]
+    )
+    type: TypeName | None = Field(
+        default=None, description="Only those of this type.", examples=["A"]
+    )
+
+
+class RRsets(Model):
+    """A page of record sets."""
+
+    rrsets: list[RRsetResource]
+    next_cursor: NextCursor
+    serial: int = Field(examples=[1_800_000_000])
+    etag: str = Field(examples=["5-18f0a1b2c3d"], description=_ETAG_TEXT)
+
+
+class RRsetWrite(Model):
+    """The records of one type at a name. They replace the present ones."""
+
+    ttl: Seconds = Field(examples=[300])
+    rdata: list[Rdata] = Field(
+        min_length=1, max_length=MOST_RECORDS, examples=[["192.0.2.10"]], description=_RDATA_TEXT
+    )
+
+
+class RRsetChange(Model):
+    """One record set. It is deleted if `rdata` is null."""
+
+    name: Name = Field(examples=["www.example.com."], description=_NAME_TEXT)
+    type: TypeName = Field(examples=["A"])
+    ttl: Seconds | None = Field(
+        default=None, examples=[300], description="Seconds; needed with `rdata`."
+    )
+    rdata: Annotated[list[Rdata], Field(min_length=1, max_length=MOST_RECORDS)] | None = Field(
+        examples=[["192.0.2.10"]], description=_RDATA_TEXT
+    )
+
+
+class Changes(Model):
+    """Changes to a zone that are applied together or not at all."""
+
+    changes: list[RRsetChange] = Field(min_length=1, max_length=MOST_CHANGES)
+
+
+class AppWildcards(Model):
+    """The addresses of the gateways, for the hostnames of apps below all base domains."""
+
+    addresses: list[Annotated[str, Field(max_length=45)]] = Field(
+        min_length=1,
+        max_length=100,
+        examples=[["192.0.2.10", "2001:db8::10"]],
+        description="IPv4 and IPv6 addresses of the gateways.",
+    )
+    ttl: Seconds = Field(default=300, description="Of these records.")
+    nameservers: Annotated[list[Name], Field(min_length=1, max_length=16)] | None = Field(
+        default=None,
+        examples=[_SERVERS],
+        description="Name servers of zones that are made for it; null: `ns.` and the base domain, "
+        "at the same addresses. A zone that has a base domain already keeps its own.",
+    )
+
+
+class AnswerBrief(Model):
+    """The answer to one question."""
+
+    status: str = Field(examples=["NOERROR"])
+    records: list[str] = Field(examples=[["www.example.com. 300 A 192.0.2.10"]])
+
+
+class AnswerChange(Model):
+    """A question whose answer a change affects."""
+
+    name: str = Field(
+        examples=["www.example.com."], description="`*.x` stands for all names that do not exist."
+    )
+    type: str = Field(examples=["A"])
+    effect: Effect | None = Field(
+        examples=[None], description="Why it changes; null where the write sets it."
+    )
+    by: str | None = Field(
+        examples=[None], description="The wildcard, cut, DNAME or zone that it is due to."
+    )
+    message: str = Field(examples=["www.example.com. A is what the write sets"])
+    before: AnswerBrief
+    after: AnswerBrief
+
+
+class ZoneAdvice(Model):
+    """A warning about a valid but probably unintended record."""
+
+    advice: str = Field(examples=["leads_nowhere"])
+    name: str = Field(examples=["www.example.com."])
+    message: str = Field(examples=["www.example.com. leads to x.example.com., which is not there"])
+
+
+class ZoneWriteResult(Model):
+    """The effects of a change on the answers for this name and for others."""
+
+    zone: str = Field(examples=["example.com."])
+    serial: int | None = Field(
+        examples=[1_800_000_001], description="After the write; null where the zone is gone."
+    )
+    records: int = Field(examples=[43])
+    etag: str | None = Field(
+        examples=["6-18f0a1b2c4e"], description="After the write; null where nothing is stored."
+    )
+    dry_run: bool = Field(examples=[False])
+    changed: bool = Field(examples=[True], description="False: it was so already.")
+    own: list[AnswerChange] = Field(description="Answers that the write sets.")
+    others: list[AnswerChange] = Field(
+        examples=[[]], description="Answers of other names, or of other types at its names."
+    )
+    complete: bool = Field(examples=[True], description="False: there are more than are listed.")
+    advice: list[ZoneAdvice] = Field(
+        default=[], examples=[[]], description="After an import, at most a hundred."
+    )
+
+
+class WrittenZones(Model):
+    """The effects of a change on several zones."""
+
+    zones: list[ZoneWriteResult]
+
+
+T = TypeVar("T")
+
+MOST_ADVICE: Final = 100
+MOST_PAGE: Final = 256 << 10
+"""Maximum size of a page in bytes of rdata."""
+SOA_TIMES: Final = ("refresh", "retry", "expire", "minimum")
+Place = tuple[tuple[bytes, ...], int]
+"""The position of a record set in canonical order: name, then type."""
+
+
+# ---- what a caller wrote ----
+
+
+def origin_of(call: Call) -> bytes:
+    """Return the key of the zone that the path names. Raises ApiError."""
+    return parameter(read_name, absolute(call.path["zone"]), "zone").lower()
+
+
+def place_of(call: Call) -> tuple[bytes, int]:
+    """Return the name and type of the record set in the path."""
+    owner = parameter(read_name, absolute(call.path["name"]), "name")
+    return owner, parameter(read_type, call.path["type"], "type")
+
+
+def servers_of(names: Iterable[str]) -> list[bytes]:
+    """Return the name servers in the body. Raises BadBody."""
+    faults, found = Faults(), []
+    for number, name in enumerate(names):
+        with faults:
+            found.append(_read(read_name, name, f"/nameservers/{number}"))
+    faults.tell()
+    return found
+
+
+def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
+    try:
+        return read(text)
+    except RecordRefused as error:
+        raise BadBody((pointer, str(error))) from None
+
+
+def change_of(wanted: RRsetChange, pointer: str) -> Change:
+    """Return one change of a list. Raises BadBody."""
+    if wanted.rdata is None:
+        faults = Faults()
+        with faults:
+            owner = _read(read_name, wanted.name, f"{pointer}/name")
+        with faults:
+            rdtype = _read(read_type, wanted.type, f"{pointer}/type")
+        faults.tell()
+        return Change(owner, rdtype, None)
+    if wanted.ttl is None:
+        others = _each_fault(wanted.name, wanted.type, wanted.rdata, pointer)
+        raise BadBody((f"{pointer}/ttl", "needed with rdata"), *others)
+    return rrset_of(wanted.name, wanted.type, wanted.ttl, wanted.rdata, pointer)
+
+
+def rrset_of(name: str, rdtype: str, ttl: int, rdata: Sequence[str], pointer: str) -> Change:
+    """Return the change that sets these records. Raises BadBody."""
+    try:
+        return read_rrset(name, rdtype, ttl, rdata)
+    except RecordRefused as error:
+        found = _each_fault(name, rdtype, rdata, pointer)
+        raise BadBody(*found or [(f"{pointer}/{error.field}", str(error))]) from None
+
+
+def _each_fault(name: str, rdtype: str, rdata: Sequence[str], pointer: str) -> list[Fault]:
+    """Return the faults of a record set, one for each invalid record."""
+    found: list[Fault] = []
+
+    def look(read: Callable[[str], object], text: str, where: str) -> None:
+        try:
+            read(text)
+        except RecordRefused as error:
+            found.append((f"{pointer}/{where}", str(error)))
+
+    look(read_name, name, "name")
+    try:
+        code = read_type(rdtype)
+    except RecordRefused as error:
+        return [*found, (f"{pointer}/type", str(error))]
+    for number, text in enumerate(rdata):
+        look(partial(read_rdata, code), text, f"rdata/{number}")
+    return found
+
+
+def contact_of(text: str | None, origin: bytes) -> bytes:
+    """Return the contact in a zone's SOA as a domain name (RFC 1035 8).
+
+    `text` is an email address or already a domain name.
+    """
+    if text is None:
+        return b"\x0ahostmaster" + origin if len(origin) + 11 <= LONGEST else origin
+    local, at, domain = text.rpartition("@")
+    if at:
+        text = f"{local.replace('.', chr(92) + '.')}.{absolute(domain)}"
+    return _read(read_name, text, "/contact")
+
+
+def addresses_of(texts: Sequence[str]) -> dict[int, tuple[bytes, ...]]:
+    """Return the rdata of A and AAAA records, without duplicates. Raises ApiError."""
+    found: dict[int, list[bytes]] = {A: [], AAAA: []}
+    faults = Faults()
+    for number, text in enumerate(texts):
+        rdtype = AAAA if ":" in text else A
+        with faults:
+            rdata = _read(partial(read_rdata, rdtype), text, f"/addresses/{number}")
+            if rdata not in found[rdtype]:
+                found[rdtype].append(rdata)
+    faults.tell()
+    return {rdtype: tuple(rdatas) for rdtype, rdatas in found.items()}
+
+
+def is_dry(call: Call) -> bool:
+    """Return whether the request is a dry run."""
+    query: DryRun = call.query
+    return is_set(query.dry_run)
+
+
+def is_set(flag: str) -> bool:
+    """Return whether a flag of a query is true."""
+    return flag in ("1", "true")
+
+
+# ---- what a zone becomes ----
+
+
+def apex(
+    origin: bytes,
+    servers: Iterable[bytes],
+    contact: bytes,
+    ttl: int,
+    times: Sequence[int],
+    serial: int,
+) -> list[Change]:
+    """Return the SOA and NS records of a zone."""
+    servers = distinct(NS, servers)
+    numbers = b"".join(number.to_bytes(4, "big") for number in (serial, *times))
+    return [
+        Change(origin, SOA, RRset(SOA, ttl, (servers[0] + contact + numbers,))),
+        Change(origin, NS, RRset(NS, ttl, servers)),
+    ]
+
+
+def zone_of_file(text: str, origin: bytes, present: Zone | None) -> tuple[Zone, list[Finding]]:
+    """Parse a master file. Return the zone and warnings. Raises ApiError.
+
+    `present` is the zone that it replaces.
+    """
+    try:
+        zone = provider_files.read(text, origin, present)
+    except MasterRefused as error:
+        more: dict[str, object] = {"line": error.line}
+        if error.why is not None:
+            more["rule"] = error.why.value
+        raise ApiError(400, "bad_zone_file", str(error), more=more) from None
+    advice = []
+    for finding in lint(zone):
+        advice.append(finding)
+        if len(advice) == MOST_ADVICE:
+            break
+    return zone, advice
+
+
+def following(before: Zone, wanted: Zone) -> Zone:
+    """Return the new version of a zone with a higher serial: its own, or the next one.
+
+    Return the old version if nothing else changes.
+    """
+    if is_higher(wanted.serial, before.serial):
+        return wanted
+    if not difference(before, edit_serial(wanted, before.serial)):
+        return before
+    return edit_serial(wanted, next_serial(before.serial))
+
+
+def master_file(zone: Zone) -> bytes:
+    """Return a zone as a master file."""
+    return "".join(master.write(zone)).encode()
+
+
+# ---- what is shown ----
+
+
+def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
+    """Return a zone for a list."""
+    zone = version.zone
+    return {
+        "zone": text_of(zone.origin),
+        "serial": zone.serial,
+        "records": zone.records,
+        "dnssec": version.signed.signing.state if version.signed else SigningState.UNSIGNED,
+        "secondaries": [*dns.secondaries.of_zone(zone.origin)] if dns.secondaries else [],
+        "etag": etag_of(version.head),
+        "updated_at": updated_at(version.head),
+    }
+
+
+def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
+    """Return a zone with all its properties."""
+    apex = version.zone.apex
+    soa, servers = apex.get(SOA), apex.get(NS)
+    assert soa is not None
+    assert servers is not None
+    words = rdata_text(SOA, soa.rdatas[0]).split(" ")
+    return {
+        **brief(version, dns),
+        "nameservers": [rdata_text(NS, rdata) for rdata in servers.rdatas],
+        "contact": words[1],
+        "ttl": soa.ttl,
+        **dict(zip(SOA_TIMES, map(int, words[3:]), strict=True)),
+    }
+
+
+def rrsets_json(found: Iterable[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
+    """Return record sets as JSON."""
+    return [rrset_json(owner, rrset) for owner, rrset in found]
+
+
+def rrset_json(owner: bytes, rrset: RRset) -> dict[str, Any]:
+    """Return a record set as JSON."""
+    return {
+        "name": text_of(owner),
+        "type": type_text(rrset.rdtype),
+        "ttl": rrset.ttl,
+        "rdata": [rdata_text(rrset.rdtype, rdata) for rdata in rrset.rdatas],
+    }
+
+
+def page_of(
+    zone: Zone, name: bytes | None, rdtype: int | None, after: Place | None, limit: int
+) -> tuple[list[tuple[bytes, RRset]], bool]:
+    """Return the record sets after `after` in canonical order, and whether there are more."""
+    if name is not None:
+        entry = zone.entries.get(name.lower())
+        entries = [] if entry is None else [(name.lower(), entry)]
+    else:
+        entries = list(zone.entries.items())
+    found = (
+        ((order(key), rrset.rdtype), entry.owner, rrset)
+        for key, entry in entries
+        for rrset in entry.rrsets
+        if rdtype in (None, rrset.rdtype)
+    )
+    behind = (one for one in found if after is None or one[0] > after)
+    page = [
+        (owner, rrset)
+        for _, owner, rrset in heapq.nsmallest(limit + 1, behind, key=lambda one: one[0])
+    ]
+    octets = accumulate(sum(map(len, rrset.rdatas)) for _, rrset in page)
+    fitting = max(1, sum(size <= MOST_PAGE for size in octets))
+    shown = page[: min(limit, fitting)]
+    return shown, len(shown) < len(page)
+
+
+def cursor_of(owner: bytes, rrset: RRset) -> str:
+    """Return the cursor of the page after a record set."""
+    name = base64.b32hexencode(owner.lower()).decode().rstrip("=").lower()
+    return f"{name}.{rrset.rdtype}"
+
+
+def place_behind(text: str) -> Place | None:
+    """Parse a cursor. Raises ApiError."""
+    if not text:
+        return None
+    name, _, rdtype = text.partition(".")
+    try:
+        key = base64.b32hexdecode(name.upper() + "=" * (-len(name) % 8))
+        if not (rdtype.isdigit() and key.endswith(ROOT) and within(key, ROOT)):
+            raise ValueError("no place in a zone")
+        return order(key), int(rdtype)
+    except (ValueError, IndexError):
+        message = "cursor is none that a page of these records has given"
+        raise ApiError(400, "bad_parameter", message, parameter="cursor") from None
+
+
+def subject_of(owner: bytes, rdtype: int) -> dict[str, str]:
+    """Return the identity of a record set for the audit log."""
+    return {"name": text_of(owner), "type": type_text(rdtype)}
+
+
+def unknown_zone(origin: bytes) -> ApiError:
+    """Return the error for an unknown zone."""
+    return ApiError(404, "unknown_zone", f"no zone {text_of(origin)} is there")
+
+
+def unknown_rrset(owner: bytes, rdtype: int) -> ApiError:
+    """Return the error for an unknown record set."""
+    return ApiError(404, "unknown_rrset", f"{text_of(owner)} has no {type_text(rdtype)} records")

@@ -1,0 +1,289 @@
+"""The API's DNS queries over HTTP, for sessions and services (contract 8.1, 8.2, 8.5).
+
+Everyone gets answers from the gateway's zones. For other names, services also get answers from the
+configured resolvers.
+"""
+
+import asyncio
+import base64
+import binascii
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, Literal
+
+from aiohttp import web
+from pydantic import Field
+
+from smartgw.control.api import models
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.quotas import CLIENT, Metering
+from smartgw.control.api.responses import ApiError, BadBody, Faults
+from smartgw.features.dns.service import Nameserver
+from smartgw.proxy.auth.jwt import Role
+from smartgw_dns.doh_json import answer_json, kept_seconds, message_json, wire_kept_seconds
+from smartgw_dns.forwarder import Forwarder, reply
+from smartgw_dns.query import IN, read
+from smartgw_dns.zones.catalog import NOT_ASKED
+from smartgw_dns.zones.records import RecordRefused, absolute, read_name, read_question_type
+
+MOST_QUERIES = 10
+Text = Annotated[str, Field(min_length=1, max_length=1_100)]
+_NAME_TEXT = "A domain name in presentation form, absolute with or without the last dot."
+_TYPE_TEXT = "A type: `A`, `TXT`, `TYPE65280`, or its number."
+Flag = Literal["0", "1", "true", "false"]
+
+
+class DnsQuestion(Model):
+    """A DNS question."""
+
+    name: Text = Field(description=_NAME_TEXT, examples=["shop.smart-app.example"])
+    type: Annotated[str, Field(min_length=1, max_length=20)] = Field(
+        default="A", description=_TYPE_TEXT, examples=["A"]
+    )
+
+
+class ResolveQuery(DnsQuestion):
+    """A question in the query parameters."""
+
+    do: Flag = Field(
+        default="0",
+        description="Taken, as others take it; our zones are not signed.",
+        examples=["0"],
+    )
+    cd: Flag = Field(
+        default="0", description="Taken, as others take it; nothing is verified.", examples=["0"]
+    )
+
+
+class Batch(Model):
+    """Several questions, charged and answered together."""
+
+    queries: list[DnsQuestion] = Field(
+        min_length=1,
+        max_length=MOST_QUERIES,
+        examples=[[{"name": "shop.smart-app.example", "type": "A"}]],
+    )
+
+
+class DohQuestion(Model):
+    """The question as the gateway parsed it."""
+
+    name: str = Field(examples=["shop.smart-app.example."])
+    type: int = Field(ge=0, le=65_535, examples=[1])
+
+
+class ShownRecord(Model):
+    """One record of an answer."""
+
+    name: str = Field(examples=["shop.smart-app.example."])
+    type: int = Field(ge=0, le=65_535, examples=[1])
+    TTL: int = Field(ge=0, examples=[300])
+    data: str = Field(description="The rdata in presentation form.", examples=["192.0.2.10"])
+
+
+class DohAnswer(Model):
+    """An answer in the JSON format of Google's and Cloudflare's DNS over HTTPS."""
+
+    Status: int = Field(ge=0, le=4_095, description="The response code.", examples=[0])
+    AA: bool = Field(description="It is of a zone of ours.", examples=[True])
+    TC: bool = Field(examples=[False])
+    RD: bool = Field(examples=[True])
+    RA: bool = Field(description="Recursion is there for whoever asks.", examples=[False])
+    AD: bool = Field(examples=[False])
+    CD: bool = Field(examples=[False])
+    Question: list[DohQuestion]
+    Answer: list[ShownRecord] | None = Field(default=None)
+    Authority: list[ShownRecord] | None = Field(default=None, examples=[None])
+    Additional: list[ShownRecord] | None = Field(default=None, examples=[None])
+
+
+class DohAnswers(Model):
+    """An answer to each question, in the same order."""
+
+    results: list[DohAnswer]
+
+
+class WireQuery(Model):
+    """A DNS message in the query parameters (RFC 8484 4.1)."""
+
+    dns: Annotated[str, Field(min_length=1, max_length=87_384, pattern="^[A-Za-z0-9_-]+$")] = Field(
+        description="The message in base64url, without padding.",
+        examples=["AAABAAABAAAAAAAABHNob3AJc21hcnQtYXBwB2V4YW1wbGUAAAEAAQ"],
+    )
+
+
+WIRE = "application/dns-message"
+_MOST_WIRE = 65_535
+_RA = 0x80
+_AWAY = ResponseSpec(503, "Zones or counters are not known now; nothing was charged.", models.Error)
+_TEXT = (
+    "From our own zones only, for signed-in sessions and for services; others are refused inside "
+    "the answer (`Status` 5), unless a service asks and the operator has named resolvers."
+)
+
+RESOLVE = Operation(
+    "resolve",
+    "GET",
+    "/api/v3/dns/resolve",
+    "Answer a question about DNS",
+    f"{_TEXT} Costs one query.",
+    "dns",
+    Access.SIGNED_IN,
+    (ResponseSpec(200, "The answer, whatever its response code.", DohAnswer), _AWAY),
+    query=ResolveQuery,
+    metered=True,
+)
+BATCH = Operation(
+    "resolve_batch",
+    "POST",
+    "/api/v3/dns/resolve/batch",
+    "Answer up to ten questions about DNS",
+    f"{_TEXT} Costs as many queries as it has, all or nothing.",
+    "dns",
+    Access.SIGNED_IN,
+    (ResponseSpec(200, "The answers, in the order of the questions.", DohAnswers), _AWAY),
+    body=Batch,
+    metered=True,
+)
+WIRE_GET = Operation(
+    "dns_query_get",
+    "GET",
+    "/dns-query",
+    "Answer a DNS message in the address",
+    f"RFC 8484. {_TEXT} Costs one query.",
+    "dns",
+    Access.SIGNED_IN,
+    (ResponseSpec(200, "The message that answers it."), _AWAY),
+    query=WireQuery,
+    media_type=WIRE,
+    metered=True,
+)
+WIRE_POST = Operation(
+    "dns_query_post",
+    "POST",
+    "/dns-query",
+    "Answer a DNS message",
+    f"RFC 8484. {_TEXT} Costs one query.",
+    "dns",
+    Access.SIGNED_IN,
+    (ResponseSpec(200, "The message that answers it."), _AWAY),
+    media_type=WIRE,
+    takes=(WIRE,),
+    most=_MOST_WIRE,
+    metered=True,
+)
+
+
+class Resolve:
+    """The operations are in `bounds`."""
+
+    def __init__(self, dns: Callable[[], Nameserver], metering: Metering) -> None:
+        self._dns = dns
+        self._metering = metering
+        self.bounds: tuple[Bound, ...] = (
+            (RESOLVE, self._resolve),
+            (BATCH, self._batch),
+            (WIRE_GET, self._wire_get),
+            (WIRE_POST, lambda call: self._wire(call, call.body)),
+        )
+
+    async def _resolve(self, call: Call) -> Reply:
+        asked: ResolveQuery = call.query
+        qname, rdtype = _question(asked, parameters=True)
+        dns, forwarder = await self._paid(call, 1)
+        shown = await _answer(dns, forwarder, qname, rdtype)
+        return Reply(shown, fields=_cached([kept_seconds(shown)]))
+
+    async def _batch(self, call: Call) -> Reply:
+        asked: Batch = call.body
+        faults, questions = Faults(), []
+        for number, query in enumerate(asked.queries):
+            with faults:
+                questions.append(_question(query, pointer=f"/queries/{number}"))
+        faults.tell()
+        dns, forwarder = await self._paid(call, len(questions))
+        results = await asyncio.gather(*(_answer(dns, forwarder, *one) for one in questions))
+        return Reply({"results": results}, fields=_cached(map(kept_seconds, results)))
+
+    async def _wire_get(self, call: Call) -> web.Response:
+        asked: WireQuery = call.query
+        try:
+            packet = base64.b64decode(asked.dns + "=" * (-len(asked.dns) % 4), "-_", validate=True)
+        except binascii.Error:
+            message = "dns is not base64url without padding"
+            raise ApiError(400, "bad_parameter", message, parameter="dns") from None
+        return await self._wire(call, packet)
+
+    async def _wire(self, call: Call, packet: bytes) -> web.Response:
+        query = read(packet)
+        if query is None or len(packet) > _MOST_WIRE:
+            raise ApiError(400, "bad_query", "what was sent is no DNS query")
+        dns, forwarder = await self._paid(call, 1)
+        made = None
+        plain = not query.error and query.qname and query.qclass == IN
+        if forwarder and plain and _is_foreign(dns, query.qname, query.qtype):
+            told = await forwarder.resolve(dns.zones.catalog, query.qname, query.qtype)
+            made = reply(packet, told)
+        if made is None:
+            made = dns.responder.answer(query, call.request[CLIENT])
+            if forwarder:
+                made = made[:3] + bytes((made[3] | _RA,)) + made[4:]
+        fields = _cached([wire_kept_seconds(made)])
+        return web.Response(body=made, content_type=WIRE, headers=fields)
+
+    async def _paid(self, call: Call, queries: int) -> tuple[Nameserver, Forwarder | None]:
+        """Charge the caller.
+
+        Return the DNS server, and the resolver that this caller may use, if any.
+
+        Raises ApiError.
+        """
+        dns, caller = self._dns(), call.caller
+        assert caller is not None, "only who is known is answered"
+        if not dns.known:
+            message = "the zones are not known yet"
+            raise ApiError(503, "zones_unknown", message, fields={"Retry-After": "1"})
+        await self._metering.charge(call.request, caller, queries)
+        dns.resolved[caller.role] += queries
+        return dns, dns.forwarder if caller.role is Role.SERVICE else None
+
+
+async def _answer(
+    dns: Nameserver, forwarder: Forwarder | None, qname: bytes, rdtype: int
+) -> dict[str, Any]:
+    if forwarder is not None and _is_foreign(dns, qname, rdtype):
+        told = await forwarder.resolve(dns.zones.catalog, qname, rdtype)
+        return message_json(qname, rdtype, told)
+    answer = dns.zones.catalog.lookup_wire(qname, rdtype)
+    return answer_json(qname, rdtype, answer, recursion=forwarder is not None)
+
+
+def _is_foreign(dns: Nameserver, qname: bytes, rdtype: int) -> bool:
+    """Return whether a question may be forwarded.
+
+    Questions about the gateway's own names never are.
+    """
+    return rdtype not in NOT_ASKED and dns.zones.catalog.find(qname.lower(), rdtype) is None
+
+
+def _question(
+    asked: DnsQuestion, *, pointer: str = "", parameters: bool = False
+) -> tuple[bytes, int]:
+    """Return name and type of a question. Raises ApiError, which names the invalid part."""
+    try:
+        return read_name(absolute(asked.name)), read_question_type(asked.type)
+    except RecordRefused as error:
+        if parameters:
+            raise ApiError(400, "bad_parameter", str(error), parameter=error.field) from None
+        raise BadBody((f"{pointer}/{error.field}", str(error))) from None
+
+
+def _cached(seconds: Iterable[int | None]) -> dict[str, str]:
+    """Return the field that allows only the client to cache a response, for this time (RFC 8484
+    5.1).
+    """
+    found = list(seconds)
+    known = [each for each in found if each is not None]
+    if len(known) < len(found):
+        return {"Cache-Control": "no-store"}
+    return {"Cache-Control": f"private, max-age={min(known)}", "Vary": "Authorization"}

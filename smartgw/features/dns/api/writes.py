@@ -1,0 +1,448 @@
+"""The steps that all changes of zones share (contract 8.6, 10.3).
+
+A change is stored as a whole, and the response lists its effects on answers. Otherwise it is
+refused with 400, 409, 412 or 503.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from dataclasses import dataclass
+from typing import Any, Final, ParamSpec, TypeVar
+from weakref import WeakValueDictionary
+
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import Call, Reply
+from smartgw.control.api.resources import (
+    etag_of,
+    is_newer,
+    newer_version,
+    no_state,
+    not_stored,
+    tags_of,
+    unavailable,
+)
+from smartgw.control.api.responses import ApiError, Tags, holds
+from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.records import ZoneHead, head_key, part_key
+from smartgw.features.dns.service import Nameserver
+from smartgw.features.dns.store import ZoneStore
+from smartgw.state.desired import Skipped, Stored
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
+from smartgw_dns.dnssec.signed_zone import SignedZone, check_signable
+from smartgw_dns.dnssec.signing import UnsafeStep
+from smartgw_dns.doh_json import differences_json, octets_of
+from smartgw_dns.zones.catalog import DS, Catalog
+from smartgw_dns.zones.changes import Differences, compare, compare_whole
+from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
+from smartgw_dns.zones.lint import Finding
+from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.zone import DNAME, NS, Zone
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+LARGE: Final = 2_000
+"""Zones with more records are processed in a thread."""
+_MANY: Final = 50
+"""With more changed answers, the response is created in a thread. Each takes 100 us."""
+_LONG: Final = 20_000
+"""The same limit in bytes of rdata. 1,000 take a millisecond."""
+_NOTED: Final = 10
+"""Changed answers of the written names, and of others, in the audit log."""
+_ATTEMPTS: Final = 6
+_CATCH_UP: Final = 2.0
+"""Seconds to wait for a concurrent change before the next attempt."""
+_TURN: Final = 5.0
+"""Maximum time that a write waits for earlier writes to the same zone."""
+_CONTENDED: Final = "others changed the zone at the same time, again and again; nothing is stored"
+_UNKNOWN: Final = "the zones are not known yet, for the bus has not been there"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A planned change of a zone.
+
+    Attributes:
+        zone: the new zone, None to delete it.
+        changes: the record sets to write, None for all.
+        advice: warnings for the user.
+    """
+
+    zone: Zone | None
+    changes: Sequence[Change] | None
+    advice: Sequence[Finding] = ()
+
+
+Make = Callable[[Version | None], Plan]
+"""Plans a change of the present zone. Raises EditRefused or ApiError. It may run in a thread."""
+
+
+class ZoneWrites:
+    """Applies changes. `dns` returns the DNS server with the present zones."""
+
+    def __init__(self, dns: Callable[[], Nameserver], audit: Audit) -> None:
+        self._dns = dns
+        self._audit = audit
+        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+
+    def known(self) -> Nameserver:
+        """Return the DNS server once its zones are loaded. Raises ApiError before that."""
+        dns = self._dns()
+        if dns.store is None:
+            raise no_state()
+        if not dns.known:
+            raise unavailable(f"{_UNKNOWN}; ask again")
+        return dns
+
+    def _writable(self) -> Nameserver:
+        dns = self._dns()
+        if dns.store is not None and not dns.known:
+            raise not_stored(StateUnavailable(_UNKNOWN))
+        return self.known()
+
+    async def change(
+        self,
+        call: Call,
+        origin: bytes,
+        make: Make,
+        *,
+        action: str,
+        dry_run: bool,
+        subject: Mapping[str, str] | None = None,
+        exists: Callable[[Version | None], bool] | None = None,
+        large: bool = False,
+        whole: bool = False,
+        force: bool = False,
+    ) -> Reply:
+        """Apply the change that `make` plans, if the request's conditions hold.
+
+        Args:
+            exists: returns whether the changed object exists, by default the zone.
+            large: the request is large, so it is processed in a thread.
+            whole: the new zone replaces all of the old one.
+            force: delete a signed zone whatever its parent has.
+        """
+        async with self._turn(origin) if not dry_run else contextlib.nullcontext():
+            match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
+            for _ in range(_ATTEMPTS):
+                dns = self._writable()
+                before = await self._newest(dns, origin, dry_run=dry_run)
+                over = _replaced(dns, origin, whole=whole)
+                there = before is not None if exists is None else exists(before)
+                _check(match, none_match, before, there=there)
+                try:
+                    plan = await self._work(large or _is_large(before, None), make, before)
+                except ApiError as error:
+                    raise self.explained(error, origin) from None
+                if before is not None and plan.zone is before.zone and over is None:
+                    return _reply(origin, before, plan, _NOTHING, dry_run=dry_run)
+                large = large or _is_large(before, plan.zone)
+                await self._work(large, _check_signed, dns.zones.catalog, before, plan)
+                ends_signing = plan.zone is None and dns.keys.signing(origin) is not None
+                if ends_signing and not force:
+                    dns.hasten(origin)
+                    with _refusals():
+                        await dns.keys.check_end(origin, store=False)
+                told = await self._work(large, _compared, dns.zones.catalog, before, plan)
+                if dry_run:
+                    return await self._told(large, origin, before, plan, told, dry_run=True)
+                try:
+                    with _refusals():
+                        if ends_signing:
+                            await dns.keys.set_ds(origin, None)
+                        after = await _store(dns, origin, before, plan, over)
+                except Conflict:
+                    if match is not None or none_match is not None:
+                        message = "somebody else changed the zone at this moment; read it again"
+                        raise ApiError(412, "precondition_failed", message) from None
+                    continue
+                what = {"zone": text_of(origin), **(subject or {})}
+                large = large or _is_long(told)
+                states = await self._work(large, _states, before, after, told)
+                await self._audit.note(call.service, call.request_id, action, what, *states)
+                status = 200 if there or plan.zone is None else 201
+                return await self._told(
+                    large, origin, after, plan, told, dry_run=False, status=status
+                )
+            raise ApiError(409, "conflict", _CONTENDED)
+
+    async def take_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
+        """Change the keys of a zone, again after a conflict. Raises ApiError."""
+        async with self._turn(origin):
+            for _ in range(_ATTEMPTS):
+                dns = self._writable()
+                await self._newest(dns, origin, dry_run=False)
+                with contextlib.suppress(Conflict), _refusals():
+                    return await step(dns)
+            raise ApiError(409, "conflict", _CONTENDED)
+
+    def is_stored(self, origin: bytes) -> bool:
+        """Return whether the store has a record of this zone, even an unreadable one."""
+        store = self._dns().store
+        return store is not None and head_key(origin) in store.durable.desired.records
+
+    def explained(self, error: ApiError, origin: bytes) -> ApiError:
+        """Return the error. For a zone with an unreadable record, add the remedy."""
+        dns = self._dns()
+        fault = dns.zones.faults.get(origin)
+        if fault is None or dns.store is None or error.reason != "unknown_zone":
+            return error
+        newer = is_newer(dns.store.durable.desired.records.get(head_key(origin)))
+        remedy = "upgrade this gateway" if newer else "import it anew, or delete it"
+        return error.saying(f"{error.message}: {fault}; {remedy}")
+
+    async def _told(
+        self,
+        large: bool,
+        origin: bytes,
+        now: Version | None,
+        plan: Plan,
+        told: Differences,
+        *,
+        dry_run: bool,
+        status: int = 200,
+    ) -> Reply:
+        """Create the response, in a thread if it is large."""
+        large = large or _is_long(told)
+        return await self._work(
+            large, _reply, origin, now, plan, told, dry_run=dry_run, status=status
+        )
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, origin: bytes) -> AsyncIterator[None]:
+        """Serialise the changes of a zone, for a limited time.
+
+        Concurrent changes would conflict in the store, and all but one would have to be repeated.
+        """
+        turn = self._turns.get(origin)
+        if turn is None:
+            turn = self._turns[origin] = asyncio.Lock()
+        try:
+            async with asyncio.timeout(_TURN):
+                await turn.acquire()
+        except TimeoutError:
+            yield
+            return
+        try:
+            yield
+        finally:
+            turn.release()
+
+    async def newest(self, *, dry_run: bool) -> Catalog:
+        """Return all zones, including recent changes of other gateways. Raises ApiError."""
+        dns = self._writable()
+        assert dns.store is not None
+        await _look(dns.store, dry_run=dry_run)
+        return dns.zones.catalog
+
+    async def _newest(self, dns: Nameserver, origin: bytes, *, dry_run: bool) -> Version | None:
+        """Return a zone, including recent changes of other gateways."""
+        store = dns.store
+        assert store is not None
+        await _look(store, dry_run=dry_run)
+        try:
+            async with asyncio.timeout(_CATCH_UP):
+                await dns.zones.reach(origin, store.durable.desired.revision)
+        except TimeoutError:
+            raise not_stored(
+                StateUnavailable("the zone as it is now is still being made")
+            ) from None
+        return dns.zones.version(origin)
+
+    async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
+        """Run long work in a thread. An invalid zone becomes an ApiError."""
+        with _refusals():
+            if large:
+                return await self._dns().aside.run(work, *args, **kw)
+            return work(*args, **kw)
+
+
+async def _look(store: ZoneStore, *, dry_run: bool) -> None:
+    """Wait until earlier writes of other gateways are known. A dry run does not wait."""
+    try:
+        await store.durable.look()
+    except StateUnavailable as error:
+        if not dry_run:
+            raise not_stored(error) from None
+
+
+@contextlib.contextmanager
+def _refusals() -> Iterator[None]:
+    """Convert the reasons why a change is not stored to ApiError."""
+    try:
+        yield
+    except EditRefused as error:
+        more = {"rule": error.why.value, "name": text_of(error.owner)}
+        raise ApiError(409, "zone_rule", str(error), more=more) from None
+    except UnsafeStep as error:
+        raise ApiError(409, error.reason, str(error)) from None
+    except StateUnavailable as error:
+        raise not_stored(error) from None
+
+
+def _check_signed(catalog: Catalog, before: Version | None, plan: Plan) -> None:
+    """Check that a plan leaves signed zones valid (8.11). Raises EditRefused, UnsafeStep."""
+    zone, changes = plan.zone, plan.changes
+    if zone is None:
+        return
+    if before is None and catalog.zones.get(zone.origin) is None:
+        if isinstance(above := own_parent(catalog, zone.origin), SignedZone):
+            check_delegation(above, zone)
+    elif before is not None and before.signed is not None:
+        if changes is None or any(change.rdtype in (NS, DS, DNAME) for change in changes):
+            check_children(catalog, zone)
+        check_signable(zone, None if changes is None else [one.owner.lower() for one in changes])
+
+
+def edited(before: Version | None, changes: Sequence[Change]) -> Plan:
+    """Return the plan for these changes. Raises EditRefused."""
+    assert before is not None, "a zone that is there is edited"
+    return Plan(edit(before.zone, changes), changes)
+
+
+def _is_large(before: Version | None, after: Zone | None) -> bool:
+    # Parts has a zone of many octets, also in few records.
+    if before is not None and (before.contents or before.zone.records > LARGE):
+        return True
+    return after is not None and after.records > LARGE
+
+
+def _is_long(told: Differences) -> bool:
+    shown = (*told.own, *told.others)
+    return len(shown) > _MANY or sum(map(octets_of, shown)) > _LONG
+
+
+def _replaced(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skipped | None:
+    """Return the stored head of a zone whose last version is not in force, else None.
+
+    Raises ApiError if a newer version of the gateway wrote a part of it, or if the change does not
+    replace the `whole` zone.
+    """
+    if origin not in dns.zones.faults or dns.store is None:
+        return None
+    records = dns.store.durable.desired.records
+    found = records.get(head_key(origin))
+    head = found.record if isinstance(found, Stored) else None
+    parts = head.parts if isinstance(head, ZoneHead) else ()
+    if any(map(is_newer, (found, *(records.get(part_key(origin, name)) for name in parts)))):
+        raise newer_version("the zone")
+    if isinstance(found, Stored) and not whole:
+        fault = dns.zones.faults[origin]
+        raise unavailable(
+            f"the zone is not in force as it was last written ({fault}); nothing is stored: import "
+            "it as a whole, or delete it"
+        )
+    return found
+
+
+async def _store(
+    dns: Nameserver,
+    origin: bytes,
+    before: Version | None,
+    plan: Plan,
+    over: Stored | Skipped | None,
+) -> Version | None:
+    """Store a plan. `over` is the stored head if it is not that of `before`."""
+    store: ZoneStore | None = dns.store
+    assert store is not None
+    if plan.zone is None:
+        found = over or (None if before is None else before.head)
+        assert found is not None, "what is deleted is there"
+        await store.delete(origin, found)
+        return None
+    touched: Collection[bytes] | None = None
+    if plan.changes is not None:
+        touched = {change.owner.lower() for change in plan.changes} | {plan.zone.origin}
+    head = await store.put(before, plan.zone, touched, over=over)
+    return Version(plan.zone, head, ())
+
+
+def _compared(catalog: Catalog, before: Version | None, plan: Plan) -> Differences:
+    """Return the answers that a plan changes."""
+    if before is None and plan.zone is None:
+        # What answers it had, nobody can read.
+        return Differences((), (), complete=False)
+    if before is None or plan.zone is None:
+        return compare_whole(catalog, None if before is None else before.zone, plan.zone)
+    changes = plan.changes
+    if changes is None:
+        changes = difference(before.zone, plan.zone)
+    return compare(before.zone, plan.zone, changes, catalog)
+
+
+def _reply(
+    origin: bytes,
+    now: Version | None,
+    plan: Plan,
+    told: Differences,
+    *,
+    dry_run: bool,
+    status: int = 200,
+) -> Reply:
+    """Create the response. `now` is the zone in force after the change or the dry run."""
+    etag = None if now is None else etag_of(now.head)
+    zone = plan.zone
+    own, others = differences_json(told.own), differences_json(told.others)
+    body = {
+        "zone": text_of(origin),
+        "serial": None if zone is None else zone.serial,
+        "records": 0 if zone is None else zone.records,
+        "etag": etag,
+        "dry_run": dry_run,
+        "changed": told is not _NOTHING,
+        "own": own,
+        "others": others,
+        "complete": told.complete and (len(own), len(others)) == (len(told.own), len(told.others)),
+        "advice": [
+            {"advice": one.advice.value, "name": text_of(one.name), "message": one.message}
+            for one in plan.advice
+        ],
+    }
+    return Reply(body, status, etag)
+
+
+_NOTHING: Final = Differences((), (), complete=True)
+
+
+def _states(
+    before: Version | None, after: Version | None, told: Differences
+) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
+    """Return what the audit log says of both versions, with the first answers that differ."""
+    changed = differences_json((*told.own[:_NOTED], *told.others[:_NOTED]))
+    answers = {
+        when: {f"{one['name']} {one['type']}": one[when]["records"] for one in changed}
+        for when in ("before", "after")
+    }
+    old, new = (
+        None
+        if version is None
+        else {
+            "serial": version.zone.serial,
+            "records": version.zone.records,
+            "etag": etag_of(version.head),
+            "answers": answers[when],
+        }
+        for version, when in ((before, "before"), (after, "after"))
+    )
+    return old, new
+
+
+def _check(
+    match: Tags | None, none_match: Tags | None, now: Version | None, *, there: bool
+) -> None:
+    etag = None if now is None else etag_of(now.head)
+    if not holds(match, None, etag):
+        shown = "does not exist" if etag is None else f"is at {etag}"
+        raise ApiError(412, "precondition_failed", f"the zone {shown}; read it again")
+    if not holds(None, none_match, etag if there else None):
+        raise ApiError(412, "precondition_failed", "it is there already; read it again")

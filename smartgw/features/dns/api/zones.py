@@ -1,0 +1,573 @@
+"""The API's operations on DNS zones and their records (8.6)."""
+
+import heapq
+import time
+from codecs import BOM_UTF8
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from aiohttp import web
+
+from smartgw.base.reserved_names import PROOF_LABEL
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.resources import etag_of, tags_of
+from smartgw.control.api.responses import ApiError, Faults, parameter, unchanged
+from smartgw.features.dns.api import models as zone_forms
+from smartgw.features.dns.api.dnssec import DnssecApi
+from smartgw.features.dns.api.models import (
+    SOA_TIMES,
+    addresses_of,
+    apex,
+    brief,
+    change_of,
+    contact_of,
+    cursor_of,
+    following,
+    is_dry,
+    is_set,
+    master_file,
+    origin_of,
+    page_of,
+    place_behind,
+    place_of,
+    rrset_of,
+    rrsets_json,
+    servers_of,
+    subject_of,
+    unknown_rrset,
+    unknown_zone,
+    zone_json,
+    zone_of_file,
+)
+from smartgw.features.dns.api.writes import LARGE, Plan, ZoneWrites, edited
+from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.records import HEADS, head_key
+from smartgw.features.dns.service import Nameserver
+from smartgw_dns.dnssec.delegations import keep_ds
+from smartgw_dns.zones.edits import Change, build
+from smartgw_dns.zones.lint import Finding
+from smartgw_dns.zones.names import text_of
+from smartgw_dns.zones.records import absolute, read_name, read_type
+from smartgw_dns.zones.zone import SOA, RRset, Zone, type_text
+
+MASTER = "text/dns"
+MOST_FILE = 32 << 20
+"""Maximum size of a master file in bytes, for some 600,000 records."""
+
+_AWAY = ResponseSpec(
+    503, "The zones are not known, or the change cannot be stored now.", models.Error
+)
+_CLASH = ResponseSpec(
+    409, "A rule of zones forbids it, or others changed it at once.", models.Error
+)
+_DONE = ResponseSpec(
+    200, "What it changes; stored, unless it is a dry run.", zone_forms.ZoneWriteResult
+)
+_RULES = (
+    " The answer names every answer that changes, those of other names too, which a wildcard no "
+    "longer answers for, or which a delegation hides. In force at every gateway within two seconds."
+)
+
+LIST_ZONES = Operation(
+    "list_zones",
+    "GET",
+    "/api/v3/dns/zones",
+    "Zones",
+    "By name.",
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of zones.", zone_forms.ZoneList), _AWAY),
+    query=models.Page,
+)
+READ_ZONE = Operation(
+    "read_zone",
+    "GET",
+    "/api/v3/dns/zones/{zone}",
+    "One zone",
+    "Its SOA and name servers, as they are in force at this gateway.",
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "The zone.", zone_forms.ZoneResource), _AWAY),
+    versioned=True,
+)
+PUT_ZONE = Operation(
+    "put_zone",
+    "PUT",
+    "/api/v3/dns/zones/{zone}",
+    "Make a zone, or say who serves it",
+    "Sets SOA and name servers, and leaves all other records as they are. Safe to repeat." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
+    query=zone_forms.DryRun,
+    body=zone_forms.ZoneWrite,
+    versioned=True,
+)
+CHANGE_ZONE = Operation(
+    "change_zone",
+    "PATCH",
+    "/api/v3/dns/zones/{zone}",
+    "Change several rrsets of a zone at once",
+    "All of them or none: so an alias can take the place of addresses." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, _CLASH, _AWAY),
+    query=zone_forms.DryRun,
+    body=zone_forms.Changes,
+    versioned=True,
+)
+DELETE_ZONE = Operation(
+    "delete_zone",
+    "DELETE",
+    "/api/v3/dns/zones/{zone}",
+    "Delete a zone with all its records",
+    "Its names are answered by the zone above, if that is ours, and else refused." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, _CLASH, _AWAY),
+    query=zone_forms.ZoneDeletion,
+    versioned=True,
+)
+LIST_RRSETS = Operation(
+    "list_rrsets",
+    "GET",
+    "/api/v3/dns/zones/{zone}/rrsets",
+    "Records of a zone",
+    "By name in canonical order, then by type.",
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets), _AWAY),
+    query=zone_forms.RRsetsPage,
+)
+READ_RRSET = Operation(
+    "read_rrset",
+    "GET",
+    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+    "The records of one type at a name",
+    "The ETag is that of the whole zone.",
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "The records.", zone_forms.RRsetResource), _AWAY),
+    versioned=True,
+)
+PUT_RRSET = Operation(
+    "put_rrset",
+    "PUT",
+    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+    "Set the records of one type at a name",
+    "In the place of those that are there. Safe to repeat. If-Match takes the ETag of the zone, "
+    "If-None-Match: * sets what is not there yet." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, ResponseSpec(201, "It was not there.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
+    query=zone_forms.DryRun,
+    body=zone_forms.RRsetWrite,
+    versioned=True,
+)
+DELETE_RRSET = Operation(
+    "delete_rrset",
+    "DELETE",
+    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+    "Delete the records of one type at a name",
+    "If-Match takes the ETag of the zone." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, _CLASH, _AWAY),
+    query=zone_forms.DryRun,
+    versioned=True,
+)
+EXPORT_ZONE = Operation(
+    "export_zone",
+    "GET",
+    "/api/v3/dns/zones/{zone}/file",
+    "A zone as a master file",
+    "RFC 1035 5; read back it is the same zone.",
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "The master file."), _AWAY),
+    query=zone_forms.ZoneExport,
+    versioned=True,
+    media_type=MASTER,
+)
+IMPORT_ZONE = Operation(
+    "import_zone",
+    "PUT",
+    "/api/v3/dns/zones/{zone}/file",
+    "Make a zone of a master file, or replace it by one",
+    "All of it or nothing; what is wrong is told with the number of its line. The serial of the "
+    "file counts if it is higher than the present one. `$INCLUDE` is refused, `$GENERATE` bounded."
+    + _RULES,
+    "zones",
+    Access.SERVICE,
+    (_DONE, ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
+    query=zone_forms.DryRun,
+    versioned=True,
+    takes=(MASTER,),
+    most=MOST_FILE,
+)
+PUT_APP_WILDCARDS = Operation(
+    "put_app_wildcards",
+    "PUT",
+    "/api/v3/dns/app-wildcards",
+    "Have every app's hostname lead to the gateways",
+    "Sets the wildcard of each base domain, and that of the names that prove domains, to these "
+    "addresses, in the zone that has it or in one that is made. Safe to repeat, and to be "
+    "repeated when the gateways move." + _RULES,
+    "zones",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "What it changes in each zone.", zone_forms.WrittenZones),
+        _CLASH,
+        _AWAY,
+    ),
+    query=zone_forms.DryRun,
+    body=zone_forms.AppWildcards,
+)
+
+
+_PROOFS = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
+_LARGE_TEXT = 20_000
+"""More bytes of rdata are converted to text in a thread."""
+_LARGE_FILE = 5_000
+"""Larger master files are parsed in a thread. This is the size of some 100 records, which take up
+to 350 us each."""
+_LARGE_WRITE = 500
+"""If the changed names have more bytes, the change is processed in a thread. Each label may be a
+name whose answer changes, and comparing a hundred takes 50 ms."""
+
+
+class ZonesApi:
+    """The operations are in `bounds`.
+
+    Args:
+        dns: returns the DNS server with the present zones.
+        base_domains: returns the domains below which apps have their hostnames.
+    """
+
+    def __init__(
+        self,
+        dns: Callable[[], Nameserver],
+        audit: Audit,
+        base_domains: Callable[[], tuple[str, ...]],
+    ) -> None:
+        self._writes = ZoneWrites(dns, audit)
+        self._base_domains = base_domains
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_ZONES, self._list),
+            (READ_ZONE, self._read),
+            (PUT_ZONE, self._put),
+            (CHANGE_ZONE, self._change),
+            (DELETE_ZONE, self._delete),
+            (LIST_RRSETS, self._list_rrsets),
+            (READ_RRSET, self._read_rrset),
+            (PUT_RRSET, self._put_rrset),
+            (DELETE_RRSET, self._delete_rrset),
+            (EXPORT_ZONE, self._export),
+            (IMPORT_ZONE, self._import),
+            (PUT_APP_WILDCARDS, self._put_app_wildcards),
+            *DnssecApi(self._writes, audit).bounds,
+        )
+
+    # ---- zones ----
+
+    async def _list(self, call: Call) -> Reply:
+        page: models.Page = call.query
+        dns = self._writes.known()
+        assert dns.store is not None
+        durable = dns.store.durable
+        after = f"{HEADS}.{page.cursor}"
+        heads = [(head_key(zone.origin), zone.origin) for zone in dns.zones.catalog if zone.known]
+        found = heapq.nsmallest(page.limit + 1, (head for head in heads if head[0] > after))
+        more = len(found) > page.limit
+        versions = (dns.zones.version(origin) for _, origin in found[: page.limit])
+        return Reply(
+            {
+                "zones": [brief(version, dns) for version in versions if version is not None],
+                "next_cursor": found[page.limit - 1][0].partition(".")[2] if more else None,
+                "age_seconds": round(durable.age or 0.0, 3),
+            },
+            fields={"Age": str(int(durable.age or 0))},
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        version = self._version(origin_of(call))
+        etag = etag_of(version.head)
+        if unchanged(tags_of(call, "If-None-Match"), etag):
+            return Reply(None, 304, etag)
+        return Reply(zone_json(version, self._writes.known()), 200, etag)
+
+    async def _put(self, call: Call) -> Reply:
+        origin, wanted = origin_of(call), call.body
+        faults = Faults()
+        with faults:
+            servers = servers_of(wanted.nameservers)
+        with faults:
+            contact = contact_of(wanted.contact, origin)
+        faults.tell()
+        times = [getattr(wanted, name) for name in SOA_TIMES]
+
+        def make(before: Version | None) -> Plan:
+            if before is None:
+                changes = apex(origin, servers, contact, wanted.ttl, times, self._first_serial())
+                return Plan(build(origin, changes), None)
+            serial = before.zone.serial
+            return edited(before, apex(origin, servers, contact, wanted.ttl, times, serial))
+
+        return await self._writes.change(
+            call, origin, make, action="zone.put", dry_run=is_dry(call)
+        )
+
+    async def _change(self, call: Call) -> Reply:
+        origin = origin_of(call)
+        wanted: zone_forms.Changes = call.body
+        faults = Faults()
+        changes: list[Change] = []
+        for number, each in enumerate(wanted.changes):
+            with faults:
+                changes.append(change_of(each, f"/changes/{number}"))
+        faults.tell()
+        return await self._edit(call, origin, changes, "zone.change", {})
+
+    async def _delete(self, call: Call) -> Reply:
+        force = is_set(call.query.force)
+        return await self.delete(call, origin_of(call), dry_run=is_dry(call), force=force)
+
+    def exists(self, origin: bytes) -> bool:
+        """Return whether a zone is stored."""
+        return self._writes.is_stored(origin)
+
+    async def delete(
+        self, call: Call, origin: bytes, *, dry_run: bool, force: bool = False
+    ) -> Reply:
+        """Delete a zone for an authorized caller. Raises ApiError."""
+
+        def make(before: Version | None) -> Plan:
+            if before is None and not self._writes.is_stored(origin):
+                raise unknown_zone(origin)
+            return Plan(None, None)
+
+        return await self._writes.change(
+            call,
+            origin,
+            make,
+            action="zone.delete",
+            dry_run=dry_run,
+            whole=True,
+            force=force,
+        )
+
+    # ---- rrsets ----
+
+    async def _list_rrsets(self, call: Call) -> Reply:
+        page: zone_forms.RRsetsPage = call.query
+        version = self._version(origin_of(call))
+        name = None if page.name is None else parameter(read_name, absolute(page.name), "name")
+        rdtype = None if page.type is None else parameter(read_type, page.type, "type")
+        ask = (version.zone, name, rdtype, place_behind(page.cursor), page.limit)
+        if version.zone.records > LARGE and name is None:
+            found, more = await self._writes.known().aside.run(page_of, *ask)
+        else:
+            found, more = page_of(*ask)
+        body = {
+            "rrsets": await self._shown(found),
+            "next_cursor": cursor_of(*found[-1]) if more else None,
+            "serial": version.zone.serial,
+            "etag": etag_of(version.head),
+        }
+        return Reply(body)
+
+    async def _read_rrset(self, call: Call) -> Reply:
+        version = self._version(origin_of(call))
+        owner, rdtype = place_of(call)
+        entry = version.zone.entries.get(owner.lower())
+        rrset = None if entry is None else entry.get(rdtype)
+        if entry is None or rrset is None:
+            raise unknown_rrset(owner, rdtype)
+        etag = etag_of(version.head)
+        if unchanged(tags_of(call, "If-None-Match"), etag):
+            return Reply(None, 304, etag)
+        (shown,) = await self._shown([(entry.owner, rrset)])
+        return Reply(shown, 200, etag)
+
+    async def _shown(self, found: Sequence[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
+        """Return record sets as JSON. This takes a millisecond for 1,000 bytes of rdata."""
+        if sum(len(rdata) for _, rrset in found for rdata in rrset.rdatas) > _LARGE_TEXT:
+            return await self._writes.known().aside.run(rrsets_json, found)
+        return rrsets_json(found)
+
+    async def _put_rrset(self, call: Call) -> Reply:
+        origin = origin_of(call)
+        owner, rdtype = place_of(call)
+        wanted: zone_forms.RRsetWrite = call.body
+        change = rrset_of(text_of(owner), type_text(rdtype), wanted.ttl, wanted.rdata, "")
+        return await self._edit(call, origin, [change], "rrset.put", subject_of(owner, rdtype))
+
+    async def _delete_rrset(self, call: Call) -> Reply:
+        origin = origin_of(call)
+        owner, rdtype = place_of(call)
+        change = Change(owner, rdtype, None)
+        return await self._edit(call, origin, [change], "rrset.delete", subject_of(owner, rdtype))
+
+    async def _edit(
+        self,
+        call: Call,
+        origin: bytes,
+        changes: Sequence[Change],
+        action: str,
+        what: dict[str, str],
+    ) -> Reply:
+        single = changes[0] if what else None
+
+        def there(before: Version | None) -> bool:
+            if single is None or before is None:
+                return before is not None
+            entry = before.zone.entries.get(single.owner.lower())
+            return entry is not None and entry.get(single.rdtype) is not None
+
+        def make(before: Version | None) -> Plan:
+            if before is None:
+                raise unknown_zone(origin)
+            if single is not None and single.rrset is None and not there(before):
+                raise unknown_rrset(single.owner, single.rdtype)
+            return edited(before, changes)
+
+        return await self._writes.change(
+            call,
+            origin,
+            make,
+            action=action,
+            dry_run=is_dry(call),
+            subject=what,
+            exists=there,
+            large=sum(len(change.owner) for change in changes) > _LARGE_WRITE,
+        )
+
+    # ---- whole files ----
+
+    async def _export(self, call: Call) -> Reply | web.Response:
+        version = self._version(origin_of(call))
+        etag = etag_of(version.head)
+        if unchanged(tags_of(call, "If-None-Match"), etag):
+            return Reply(None, 304, etag)
+        zone = version.served if is_set(call.query.signed) else version.zone
+        # Parts has a zone of many octets, also in few records.
+        if zone.records > LARGE or version.contents or zone is version.signed:
+            text = await self._writes.known().aside.run(master_file, zone)
+        else:
+            text = master_file(zone)
+        fields = {"ETag": f'"{etag}"'}
+        return web.Response(body=text, content_type=MASTER, headers=fields)
+
+    async def _import(self, call: Call) -> Reply:
+        origin, data = origin_of(call), call.body.removeprefix(BOM_UTF8)
+        try:
+            text = data.decode()
+        except UnicodeDecodeError as error:
+            line = data.count(b"\n", 0, error.start) + 1
+            message = f"line {line}: not UTF-8"
+            raise ApiError(400, "bad_zone_file", message, more={"line": line}) from None
+        return await self.import_file(call, origin, text, dry_run=is_dry(call))
+
+    async def import_file(self, call: Call, origin: bytes, text: str, *, dry_run: bool) -> Reply:
+        """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
+        # Once, however often others change the zone meanwhile.
+        read: list[tuple[Zone, list[Finding]]] = []
+
+        def make(before: Version | None) -> Plan:
+            if not read:
+                read.append(zone_of_file(text, origin, None if before is None else before.zone))
+            zone, advice = read[0]
+            if before is not None:
+                zone = keep_ds(self._writes.known().zones.catalog, before.zone, zone)
+                zone = following(before.zone, zone)
+            return Plan(zone, None, advice)
+
+        return await self._writes.change(
+            call,
+            origin,
+            make,
+            action="zone.import",
+            dry_run=dry_run,
+            # A line with $GENERATE stands for up to 65,536.
+            large=len(text) > _LARGE_FILE or "$generate" in text.lower(),
+            whole=True,
+        )
+
+    # ---- apps ----
+
+    async def _put_app_wildcards(self, call: Call) -> Reply:
+        wanted: zone_forms.AppWildcards = call.body
+        faults, given = Faults(), None
+        with faults:
+            addresses = addresses_of(wanted.addresses)
+        with faults:
+            given = None if wanted.nameservers is None else servers_of(wanted.nameservers)
+        faults.tell()
+        written: list[dict[str, Any]] = []
+        for base in self._base_domains():
+            try:
+                key = read_name(f"{base}.")
+                written.append(await self._wildcard(call, key, addresses, given))
+            except ApiError as error:
+                done = [each["zone"] for each in written if each["changed"] and not is_dry(call)]
+                if not done:
+                    raise
+                told = f"{base}: {error.message} ({', '.join(done)} is changed already)"
+                raise error.saying(told) from None
+        return Reply({"zones": written})
+
+    async def _wildcard(
+        self,
+        call: Call,
+        base: bytes,
+        addresses: dict[int, tuple[bytes, ...]],
+        given: list[bytes] | None,
+    ) -> Any:
+        """Set the wildcards of one base domain; returns what that changes."""
+        above = (await self._writes.newest(dry_run=is_dry(call))).find(base, SOA)
+        origin = base if above is None else above.origin
+        ttl = call.body.ttl
+        servers = [b"\x02ns" + base] if given is None else given
+
+        def records(owner: bytes) -> list[Change]:
+            return [
+                Change(owner, rdtype, RRset(rdtype, ttl, found) if found else None)
+                for rdtype, found in addresses.items()
+            ]
+
+        def make(before: Version | None) -> Plan:
+            # Any record below the names of proofs ends the first wildcard there (RFC 4592 4.4).
+            wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOFS + base)
+            if before is not None:
+                return edited(before, wildcard)
+            soa = zone_forms.ZoneWrite(nameservers=["."])
+            times = [getattr(soa, name) for name in SOA_TIMES]
+            contact = contact_of(soa.contact, base)
+            made = apex(base, servers, contact, soa.ttl, times, self._first_serial())
+            if given is None:
+                made += records(servers[0])
+            return Plan(build(base, made + wildcard), None)
+
+        reply = await self._writes.change(
+            call,
+            origin,
+            make,
+            action="zone.wildcard",
+            dry_run=is_dry(call),
+            subject={"base_domain": text_of(base)},
+        )
+        return reply.body
+
+    # ---- what is there ----
+
+    def _version(self, origin: bytes) -> Version:
+        version = self._writes.known().zones.version(origin)
+        if version is None:
+            raise self._writes.explained(unknown_zone(origin), origin)
+        return version
+
+    def _first_serial(self) -> int:
+        """Return a first serial that is higher than any of a deleted zone with this name."""
+        return int(time.time()) & 0xFFFF_FFFF or 1

@@ -1,0 +1,80 @@
+"""`smartgw dig`: sends DNS queries to a gateway over HTTP (12.4, 8.1).
+
+The output has the format of `dig`, and the rest of the caller's budgets.
+"""
+
+import argparse
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+from smartgw.cli.client import GATEWAY, ApiAnswer, ask_any, done, endpoints, name_absent
+from smartgw.cli.output import tell
+from smartgw.cli.parser import argument
+
+HELP = "ask a gateway about a name in the DNS, as a session would"
+EXAMPLES = """\
+Asks over HTTP, which costs a session one query. The gateway and the token are found as for other
+commands, except that a demo's session asks, not its service. For the wire there is `dig` itself.
+
+examples:
+  smartgw dig shop.smart-app.localhost
+  smartgw dig example.com MX --token-file session.token --endpoint https://api.smart-app.example
+  smartgw dig example.com TXT --json
+"""
+_STATUS = {
+    **{0: "NOERROR", 1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"},
+    **{6: "YXDOMAIN"},
+}
+_TYPES = {
+    **{1: "A", 2: "NS", 5: "CNAME", 6: "SOA", 12: "PTR", 15: "MX", 16: "TXT", 28: "AAAA"},
+    **{33: "SRV", 35: "NAPTR", 39: "DNAME", 43: "DS", 44: "SSHFP", 52: "TLSA", 64: "SVCB"},
+    **{65: "HTTPS", 99: "SPF", 255: "ANY", 257: "CAA"},
+}
+_FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
+_LEFT = (
+    ("x-ratelimit-", "of this address"),
+    ("x-ratelimit-identity-", "of this session"),
+    ("x-ratelimit-identity-quota-", "of its day"),
+)
+
+
+ARGUMENTS = (
+    *GATEWAY,
+    argument("name", metavar="NAME", help="absolute, with or without the last dot"),
+    argument("type", metavar="TYPE", nargs="?", default="A", help="default: A"),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args, "session")
+    query = urlencode({"name": args.name, "type": args.type})
+    answer = ask_any(gateways, "GET", f"/api/v3/dns/resolve?{query}")[1]
+    shown = done(answer)
+    tell(shown, _lines(shown, answer), as_json=args.json)
+    return name_absent("dig", gateways)
+
+
+def _lines(shown: Mapping[str, Any], answer: ApiAnswer) -> Iterator[str]:
+    status = _STATUS.get(shown["Status"], str(shown["Status"]))
+    flags = " ".join(flag.lower() for flag in _FLAGS if shown[flag])
+    yield f";; status: {status}, flags: {flags}"
+    for question in shown["Question"]:
+        yield f";{question['name']} {_type(question['type'])}"
+    for section in ("Answer", "Authority", "Additional"):
+        records = shown.get(section) or ()
+        if records:
+            yield ""
+            yield f";; {section.upper()}"
+        for record in records:
+            yield f"{record['name']} {record['TTL']} {_type(record['type'])} {record['data']}"
+    yield ""
+    for prefix, whose in _LEFT:
+        limit = answer.fields.get(f"{prefix}limit")
+        if limit is not None:
+            left = answer.fields.get(f"{prefix}remaining")
+            yield f";; {left} of {limit} queries left {whose}"
+
+
+def _type(number: int) -> str:
+    return _TYPES.get(number, f"TYPE{number}")

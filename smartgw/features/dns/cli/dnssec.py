@@ -1,0 +1,129 @@
+"""`smartgw zones sign`, `roll`, `unsign` and `check` (8.8 to 8.10)."""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from smartgw.cli import names as known
+from smartgw.cli.client import ApiAnswer, ApiEndpoint, action, ask_any
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import clean, show, table, tell
+from smartgw.cli.parser import argument
+
+_ZONE = argument("zone", metavar="ZONE")
+ACTIONS = {
+    "sign": action(
+        "sign a zone (DNSSEC), and show the DS for its registrar",
+        _ZONE,
+        argument(
+            "--force",
+            action="store_true",
+            help="offer the DS at once: for a new zone, which no resolver has cached",
+        ),
+    ),
+    "roll": action(
+        "replace the key of a signed zone",
+        _ZONE,
+        argument(
+            "--force",
+            action="store_true",
+            help="during a rollover: drop the old key now, though resolvers may still need it",
+        ),
+    ),
+    "unsign": action(
+        "stop signing a zone, once its DS has left the parent",
+        _ZONE,
+        argument(
+            "--when-safe",
+            action="store_true",
+            help="ask the parent to remove the DS, and stop signing by itself after that",
+        ),
+        argument("--force", action="store_true", help="now, though resolvers may then fail"),
+    ),
+    "check": action(
+        "ask the name servers of a zone and of its parent; exit 1 for a problem", _ZONE
+    ),
+}
+_CALLS = {
+    "sign": ("PUT", "dnssec"),
+    "roll": ("POST", "dnssec/roll"),
+    "unsign": ("DELETE", "dnssec"),
+    "check": ("GET", "check"),
+}
+_STATES = {
+    "unsigned": "is not signed",
+    "signed": "is signed; resolvers validate it once its parent has the DS",
+    "anchored": "is anchored: it is signed, and its parent has the DS",
+    "rolling": "is rolling: the old and the new key both sign",
+    "unsigning": "is unsigning: it stays signed while resolvers may have its DS",
+}
+
+
+def run(gateways: Sequence[ApiEndpoint], zone: str, path: str, args: argparse.Namespace) -> int:
+    """Run one of ACTIONS for a zone, which has this path in the API."""
+    method, rest = _CALLS[args.action]
+    flags = "&".join(f"{name}=true" for name in ("force", "when_safe") if vars(args).get(name))
+    answer = ask_any(gateways, method, f"{path}/{rest}?{flags}".removesuffix("?"))[1]
+    found = known.found(gateways, zone, advised(answer, zone))
+    if args.json:
+        tell(found, (), as_json=True)
+    elif args.action == "check":
+        _show_signing(found["dnssec"])
+        show(_checked(found))
+    else:
+        _show_signing(found)
+        if found["state"] == "unsigned" and not found["own_parent"]:
+            show(["If you have given the registrar a DS that is not published yet, withdraw it."])
+    return 1 if found.get("problems") else 0
+
+
+def advised(answer: ApiAnswer, zone: str) -> ApiAnswer:
+    """Return a response, unless it refuses to end signing. Raises CommandError with the remedy."""
+    if answer.detail("reason") in ("ds_present", "ds_expected", "parent_unknown"):
+        raise CommandError(
+            f"{answer.error}\n"
+            f"  to stop signing safely: smartgw zones unsign {zone} --when-safe\n"
+            "  or add --force, and resolvers that have a DS fail for the whole zone"
+        )
+    return answer
+
+
+def _show_signing(found: Mapping[str, Any]) -> None:
+    show([f"{found['zone']} {_STATES[found['state']]}"])
+    if not found["keys"]:
+        return
+    *old, key = found["keys"]
+    if found["own_parent"] or found["state"] == "unsigning":
+        show([f"key tag: {key['key_tag']}", f"next: {found['next']}"])
+        return
+    if not key["wanted"]:
+        show(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
+    # Not wrapped, because these are values to copy.
+    print(
+        "",
+        f"  key tag      {key['key_tag']}" + "".join(f" (old: {one['key_tag']})" for one in old),
+        f"  algorithm    {key['algorithm']} (ECDSA P-256 with SHA-256)",
+        f"  digest type  {key['digest_type']} (SHA-256)",
+        f"  digest       {key['digest']}",
+        "",
+        clean(f"{found['zone']} IN DS {key['ds']}"),
+        clean(f"{found['zone']} IN DNSKEY {key['flags']} 3 {key['algorithm']} {key['public_key']}"),
+        "",
+        sep="\n",
+    )
+    show([f"next: {found['next']}"])
+
+
+def _checked(found: Mapping[str, Any]) -> Iterator[str]:
+    servers = [
+        (one["server"], str(one["serial"] or "-"), one["fault"] or "ok") for one in found["servers"]
+    ]
+    parent = [
+        (one["server"], ", ".join(map(str, one["key_tags"])) or "-", one["fault"] or "ok")
+        for one in found["parent"]
+    ]
+    own = ("this gateway", str(found["serial"]), "ok")
+    yield from ("", *table([("NAME SERVER", "SERIAL", "STATE"), own, *servers]), "")
+    if parent:
+        yield from (*table([("PARENT", "DS", "STATE"), *parent]), "")
+    yield from [f"problem: {problem}" for problem in found["problems"]] or ["no problems"]

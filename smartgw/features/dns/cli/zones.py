@@ -1,0 +1,405 @@
+"""`smartgw zones`: shows and changes DNS zones (12.4, 8.6)."""
+
+import argparse
+import json
+import re
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from smartgw.base.errors import counted
+from smartgw.cli import names as known
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiAnswer,
+    ApiEndpoint,
+    action,
+    ask_any,
+    done,
+    endpoints,
+    listed,
+    name_absent,
+    outdated,
+    pages,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import MAX_ROWS, clean, duration, listing, show, table, tell
+from smartgw.cli.parser import argument
+from smartgw.features.dns.cli import dnssec as zones_dnssec
+from smartgw_dns.zones.provider_files import apex_of
+
+HELP = "zones of the DNS: list, show, import, set, delete, sign, check"
+EXAMPLES = f"""\
+Without an action the zones are listed. Every change tells the answers that it changes, those of
+other names too; with --dry-run it is told and not made. What is changed is in force at every
+gateway within two seconds. Names are relative to the zone, or absolute with a dot at the end; @ is
+the zone itself.
+
+{WHERE}
+examples:
+  smartgw zones
+  smartgw zones make example.com --nameserver ns1.example.net. --nameserver ns2.example.net.
+  smartgw zones set example.com www A 192.0.2.10 192.0.2.11 --ttl 60
+  smartgw zones set example.com @ TXT '"v=spf1 -all"' --dry-run
+  smartgw zones show example.com --name www
+  smartgw zones diff example.com example.com.zone
+  smartgw zones import example.com.zone
+  smartgw zones import zones/
+  smartgw zones export example.com > example.com.zone
+  smartgw zones wildcard 192.0.2.10 2001:db8::10
+  smartgw zones delete example.com www A
+  smartgw zones sign example.com
+  smartgw zones check example.com
+"""
+ZONES = "/api/v3/dns/zones"
+MASTER = "text/dns"
+PROGRESS_SECONDS = 1.0
+_ORIGIN = re.compile(rb"^\s*\$ORIGIN\s+([!-~]+)", re.IGNORECASE | re.MULTILINE)
+_RECORD = re.compile(rb"^[^\s;$]", re.MULTILINE)
+_FILE_NAME = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
+
+
+ARGUMENTS = GATEWAY
+_ZONE = argument("zone", metavar="ZONE")
+_DRY_RUN = argument(
+    "--dry-run", action="store_true", help="tell what would change, and change nothing"
+)
+ACTIONS = {
+    "list": action("all zones"),
+    "show": action(
+        "the records of a zone",
+        _ZONE,
+        argument("--name", help="only those at this name"),
+        argument("--type", help="only those of this type"),
+    ),
+    "make": action(
+        "make a zone, or say who serves it",
+        *(_DRY_RUN, _ZONE),
+        argument(
+            *("--nameserver", "-n"),
+            action="append",
+            required=True,
+            metavar="NAME",
+            dest="nameservers",
+        ),
+        argument("--contact", help="who is responsible: a mailbox"),
+    ),
+    "set": action(
+        "set the records of one type at a name",
+        *(_DRY_RUN, _ZONE),
+        argument("name", metavar="NAME"),
+        argument("type", metavar="TYPE"),
+        argument("rdata", metavar="RDATA", nargs="+", help="of one record each"),
+        argument("--ttl", type=int, default=300, help="seconds (default: 300)"),
+    ),
+    "delete": action(
+        "delete records, or a whole zone",
+        *(_DRY_RUN, _ZONE),
+        argument("name", metavar="NAME", nargs="?"),
+        argument("type", metavar="TYPE", nargs="?"),
+        argument("--force", action="store_true", help="a signed zone, even if its parent has a DS"),
+    ),
+    "import": action(
+        "make zones of master files, or replace them",
+        _DRY_RUN,
+        argument("files", metavar="FILE", nargs="+", type=Path, help="or a folder of files"),
+        argument(
+            "--zone",
+            help="of the one file; else its SOA, its $ORIGIN or its name says which zone it is",
+        ),
+    ),
+    "export": action(
+        "a zone as a master file",
+        _ZONE,
+        argument("--output", "-o", metavar="FILE", type=Path, help="instead of stdout"),
+        argument("--signed", action="store_true", help="with keys, signatures and NSEC records"),
+    ),
+    "diff": action(
+        "what the import of a file would change",
+        _ZONE,
+        argument("file", metavar="FILE", type=Path),
+    ),
+    "wildcard": action(
+        "have every app's hostname lead to the gateways",
+        _DRY_RUN,
+        argument("addresses", metavar="ADDRESS", nargs="+"),
+    ),
+    **zones_dnssec.ACTIONS,
+}
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.action in zones_dnssec.ACTIONS:
+        return zones_dnssec.run(gateways, _dotted(args.zone), _path(args.zone), args)
+    match args.action:
+        case "list":
+            _list(gateways, args)
+            return name_absent("zones", gateways)
+        case "show":
+            _show(gateways, args)
+            return name_absent("zones", gateways)
+        case "export":
+            _export(gateways, args)
+            return name_absent("zones", gateways)
+        case "import":
+            return _import(gateways, args)
+        case "wildcard":
+            body = {"addresses": args.addresses}
+            path = f"/api/v3/dns/app-wildcards{_query(args)}"
+            told = done(ask_any(gateways, "PUT", path, body)[1])
+            return _told(told["zones"], args, told)
+    written = known.found(gateways, _dotted(args.zone), _write(gateways, args), (200, 201))
+    return _told([written], args, written)
+
+
+def _write(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> ApiAnswer:
+    path, query = _path(args.zone), _query(args)
+    match args.action:
+        case "make":
+            body: dict[str, object] = {"nameservers": [_dotted(name) for name in args.nameservers]}
+            if args.contact:
+                body["contact"] = args.contact
+            return ask_any(gateways, "PUT", f"{path}{query}", body)[1]
+        case "set":
+            body = {"ttl": args.ttl, "rdata": args.rdata}
+            return ask_any(gateways, "PUT", f"{_place(args)}{query}", body)[1]
+        case "delete" if args.name is None:
+            if args.force:
+                query += "&force=true" if query else "?force=true"
+            return zones_dnssec.advised(ask_any(gateways, "DELETE", f"{path}{query}")[1], args.zone)
+        case "delete":
+            if args.type is None:
+                raise CommandError("name a type behind the name, or neither for the whole zone")
+            return ask_any(gateways, "DELETE", f"{_place(args)}{query}")[1]
+    return _send_file(gateways, args.zone, _read(args.file), query)
+
+
+# ---- reading ----
+
+
+def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+    found = listed(gateways, ZONES, "zones")
+    tell(found, [*outdated(found), *_table(found["zones"])], as_json=args.json)
+
+
+def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    columns = {"ZONE": "zone", "SERIAL": "serial", "RECORDS": "records", "CHANGED": "updated_at"}
+    if any(zone.get("dnssec", "unsigned") != "unsigned" for zone in zones):
+        columns["DNSSEC"] = "dnssec"
+    rows = [[str(zone[member]) for member in columns.values()] for zone in zones]
+    nothing = "no zone is there; smartgw zones make ZONE --nameserver NAME"
+    yield from listing([*columns], rows, nothing)
+    copies = [(zone["zone"], one) for zone in zones for one in zone.get("secondaries", ())]
+    if copies:
+        copies.sort(key=lambda copy: copy[1]["behind_seconds"] is None)
+        rows = [
+            [zone, one["address"], str(one["serial"] or "-"), _lag(one)] for zone, one in copies
+        ]
+        yield from ("", *listing(("ZONE", "SECONDARY", "SERIAL", "STATE"), rows, ""))
+
+
+def _lag(secondary: Mapping[str, Any]) -> str:
+    behind, last = secondary["behind_seconds"], secondary["last_transfer"]
+    state = "current" if behind is None else f"behind for {duration(behind)}"
+    transfer = last and f"{last['kind'].upper()} {duration(last['age_seconds'])} ago"
+    return "; ".join(filter(None, (state, secondary["fault"], transfer)))
+
+
+def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+    wanted = {}
+    if args.name is not None:
+        wanted["name"] = _absolute(args.name, args.zone)
+    if args.type is not None:
+        wanted["type"] = args.type
+    rrsets: list[dict[str, Any]] = []
+
+    def read(answer: ApiAnswer) -> Any:
+        return known.found(gateways, _dotted(args.zone), answer)
+
+    for page in pages(gateways, f"{_path(args.zone)}/rrsets", wanted, read):
+        rrsets += page["rrsets"]
+        if len(rrsets) > MAX_ROWS and not args.json:
+            break
+    if args.json:
+        print(json.dumps({"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}))
+        return
+    rows = [
+        (rrset["name"], str(rrset["ttl"]), rrset["type"], rdata)
+        for rrset in rrsets[:MAX_ROWS]
+        for rdata in rrset["rdata"]
+    ]
+    show(table(rows) if rows else ["no such records"])
+    if len(rrsets) > MAX_ROWS:
+        show([f"... and more; smartgw zones export {args.zone}"])
+
+
+def _export(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+    path = f"{_path(args.zone)}/file{'?signed=true' if args.signed else ''}"
+    answer = ask_any(gateways, "GET", path, None, {"Accept": MASTER})[1]
+    text: bytes = known.found(gateways, _dotted(args.zone), answer)
+    try:
+        if args.output is not None:
+            args.output.write_bytes(text)
+        else:
+            sys.stdout.write(text.decode())
+    except OSError as error:
+        raise CommandError(f"{args.output}: {error.strerror}") from None
+
+
+# ---- importing ----
+
+
+def _import(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+    """Import several files. Report those that are refused, and continue."""
+    files = list(_files(args.files))
+    if args.zone is not None and len(files) != 1:
+        raise CommandError("--zone is for one file")
+    told: list[dict[str, Any]] = []
+    refused = 0
+    since = time.monotonic()
+    for number, path in enumerate(files, 1):
+        data = _read(path)
+        zone = args.zone or zone_of(path, data)
+        answer = _send_file(gateways, zone, data, _query(args))
+        while answer.status == 429:
+            # A service may only do so much at a time, and we may take our time.
+            time.sleep(float(answer.fields.get("retry-after", 1)))
+            answer = _send_file(gateways, zone, data, _query(args))
+        if answer.status in (200, 201):
+            told.append(answer.body)
+        elif answer.status in (400, 409, 413):
+            refused += 1
+            line = answer.detail("line")
+            where = f"{path}:{line}" if line else str(path)
+            text = re.sub(r"^line \d+: ", "", answer.error)
+            print(clean(f"{where}: {text}"), file=sys.stderr)
+        else:
+            try:
+                done(answer)
+            except CommandError as error:
+                before = f" ({len(told)} of {len(files)} are imported)" if len(files) > 1 else ""
+                raise CommandError(f"{path}: {error}{before}") from None
+        if len(files) > 1 and time.monotonic() > since + PROGRESS_SECONDS:
+            since = time.monotonic()
+            print(f"  {number:,} of {len(files):,} zones", file=sys.stderr, flush=True)
+    if len(files) > 1 and not args.json:
+        records = sum(one["records"] for one in told)
+        made = f"{counted(len(told), 'zone')} with {counted(records, 'record')}"
+        show([f"{made}, {refused:,} refused"])
+    elif told:
+        _told(told, args, told[0] if len(files) == 1 else {"zones": told})
+    return 1 if refused else 0
+
+
+def zone_of(path: Path, data: bytes) -> str:
+    """Return the zone of a master file: from its SOA, its first $ORIGIN, or its file name."""
+    apex = apex_of(data.decode("utf-8-sig", "replace"))
+    if apex is not None:
+        return apex
+    found, first = _ORIGIN.search(data), _RECORD.search(data)
+    if found is not None and (first is None or found.start() < first.start()):
+        return found[1].decode()
+    named = _FILE_NAME.match(path.name)
+    return named[1] if named else path.name
+
+
+def _files(paths: Iterable[Path]) -> Iterator[Path]:
+    for path in paths:
+        if path.is_dir():
+            yield from sorted(one for one in path.iterdir() if one.is_file())
+        else:
+            yield path
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise CommandError(f"{path}: {error.strerror}") from None
+
+
+def _send_file(gateways: Sequence[ApiEndpoint], zone: str, data: bytes, query: str) -> ApiAnswer:
+    fields = {"Content-Type": MASTER}
+    return ask_any(gateways, "PUT", f"{_path(zone)}/file{query}", data, fields)[1]
+
+
+# ---- telling ----
+
+
+def _told(
+    written: Sequence[Mapping[str, Any]], args: argparse.Namespace, whole: Mapping[str, Any]
+) -> int:
+    """Print the effects of a change."""
+    if args.json:
+        print(json.dumps(whole))
+        return 0
+    for one in written:
+        show([_headline(one), *_lines(one["own"])])
+        if one["others"]:
+            show(["answers of others that change:", *_lines(one["others"], messages=True)])
+        if not one["complete"]:
+            show(["... and more"])
+        show(f"advice: {advice['message']}" for advice in one["advice"])
+    return 0
+
+
+def _headline(one: Mapping[str, Any]) -> str:
+    would = "would be" if one["dry_run"] else "is"
+    if one["serial"] is None:
+        return f"{one['zone']} {would} deleted"
+    state = f"serial {one['serial']}, {counted(one['records'], 'record')}"
+    if not one["changed"]:
+        return f"{one['zone']} is so already: {state}"
+    return f"{one['zone']} {would} at {state}"
+
+
+def _lines(changes: Iterable[Mapping[str, Any]], *, messages: bool = False) -> Iterator[str]:
+    for change in changes:
+        if messages:
+            yield f"  {change['message']}"
+        before, after = change["before"], change["after"]
+        gone = [line for line in _shown(before) if line not in _shown(after)]
+        new = [line for line in _shown(after) if line not in _shown(before)]
+        # A name outside all zones had no records, and "- REFUSED" would read as a failure.
+        yield from (f"  - {line}" for line in gone if line != "REFUSED")
+        yield from (f"  + {line}" for line in new)
+
+
+def _shown(answer: Mapping[str, Any]) -> list[str]:
+    records: list[str] = answer["records"]
+    status = answer["status"]
+    return records if records else ["no records" if status == "NOERROR" else status]
+
+
+# ---- names ----
+
+
+def _path(zone: str) -> str:
+    return f"{ZONES}/{quote(_dotted(zone), safe='')}"
+
+
+def _place(args: argparse.Namespace) -> str:
+    name = quote(_absolute(args.name, args.zone), safe="")
+    return f"{_path(args.zone)}/rrsets/{name}/{quote(args.type, safe='')}"
+
+
+def _absolute(name: str, zone: str) -> str:
+    if name == "@":
+        return _dotted(zone)
+    return name if name.endswith(".") else f"{_dotted(name)}{_dotted(zone).lstrip('.')}"
+
+
+def _dotted(name: str) -> str:
+    if not name:
+        # With a dot it would be the root, below which all names are.
+        raise CommandError("a name is empty; write . for the root, @ for the zone itself")
+    return name if name.endswith(".") else f"{name}."
+
+
+def _query(args: argparse.Namespace) -> str:
+    return "?dry_run=true" if args.action == "diff" or args.dry_run else ""

@@ -1,0 +1,216 @@
+"""Takes the steps of signed zones: sign, roll, end, and those that time brings (contract 8.10).
+
+`smartgw_dns.dnssec.signing` decides. Each step is a compare-and-swap of the zone's head, so any
+gateway may take it. All steps raise UnsafeStep, Conflict and StateUnavailable.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.vault import Vault
+from smartgw.features.dns.catalog import Version
+from smartgw.features.dns.records import head_key
+from smartgw.features.dns.store import ZoneStore
+from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
+from smartgw.state.interface import Conflict
+from smartgw_dns.dnssec import signing as steps
+from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
+from smartgw_dns.dnssec.signed_zone import KEY_TTL, check_signable
+from smartgw_dns.dnssec.signer import ds_of, generate, key_tag
+from smartgw_dns.dnssec.signing import ParentView, Signing, UnsafeStep, ZoneKey
+from smartgw_dns.zones.catalog import DS
+from smartgw_dns.zones.edits import Change, edit, next_serial
+from smartgw_dns.zones.zone import NS, RRset
+
+_VAULT: Final = "name the same vault.key_file at all gateways (smartgw keygen --vault FILE)"
+
+
+class ZoneKeys:
+    """The steps. `wall` returns Unix seconds.
+
+    Args:
+        others: returns the ids of each other gateway's vault keys, the one that seals first.
+
+    Attributes:
+        mismatched: the zones whose parent had only DS records of other keys at the last look.
+    """
+
+    def __init__(
+        self,
+        store: ZoneStore,
+        survey: ZoneSurvey,
+        aside: BackgroundExecutor,
+        vault: Vault | None,
+        others: Callable[[], Mapping[str, Sequence[str]]],
+        wall: Callable[[], float],
+    ) -> None:
+        self.survey, self.wall = survey, wall
+        self.mismatched: set[bytes] = set()
+        self._store, self._zones, self._aside = store, store.zones, aside
+        self._vault, self._others = vault, others
+
+    def signing(self, origin: bytes) -> Signing | None:
+        """Return the stored keys of a zone, even if it is not in force."""
+        head = self._store.head(origin)
+        return None if head is None else head.signing
+
+    async def sign(self, origin: bytes, *, force: bool) -> None:
+        """Sign a zone, or go on signing it. `force`: offer the DS at once. Raises EditRefused."""
+        version, catalog = self._version(origin), self._zones.catalog
+        before, above = version.record.signing, own_parent(catalog, origin)
+        if before is None:
+            key = self._new_key(version)
+            if above is not None:
+                check_delegation(above, version.zone)
+            check_children(catalog, version.zone)
+            ttl = await self._aside.run(check_signable, version.zone)
+            after = Signing((key,), self._now(), ttl)
+        else:
+            after = steps.resume(before, self._now(), own_parent=above is not None)
+        if force:
+            after = steps.hurry(after, self._now())
+        await self._store.put_signing(origin, before, after, version.zone.serial)
+
+    async def roll(self, origin: bytes, *, force: bool) -> None:
+        """Begin a rollover. `force`: end the present one instead, without waiting."""
+        version = self._version(origin)
+        before = version.record.signing
+        if before is None:
+            raise UnsafeStep("not_signed", "the zone has no key; sign it first")
+        if force and len(before.keys) == 1:
+            raise UnsafeStep("not_rolling", "force ends a rollover, and none has begun")
+        if force:
+            after = steps.hurry(replace(before, keys=before.keys[1:]), self._now())
+        else:
+            after = steps.roll(before, self._new_key(version))
+        await self._store.put_signing(origin, before, after, version.zone.serial)
+
+    async def withdraw(self, origin: bytes) -> None:
+        """Ask the parent to remove the DS. Signing ends by itself after that."""
+        if (before := self.signing(origin)) is not None:
+            await self._store.put_signing(origin, before, steps.withdraw(before, self._now()))
+
+    async def unsign(self, origin: bytes, *, force: bool) -> None:
+        """End signing now. `force`: whatever the parent has."""
+        if force:
+            before = self.signing(origin)
+            if before is not None:
+                await self.set_ds(origin, None)
+        else:
+            before = await self.check_end(origin)
+        await self._store.put_signing(origin, before, None)
+        if before is not None:
+            await self.set_ds(origin, None)  # another gateway may have set it meanwhile
+
+    async def check_end(self, origin: bytes, *, store: bool = True) -> Signing | None:
+        """Check that no resolver expects signatures of a zone. Return the checked state.
+
+        `store`: keep what the parent shows, because the TTL of its DS counts from then.
+        """
+        before = self.signing(origin)
+        if before is None:
+            return None
+        view = self._view(origin, before, await self.survey.parent(origin))
+        after = steps.observe(before, view, self._now())
+        if store:
+            await self._store.put_signing(origin, before, after)
+        steps.check_end(after, view, self._now())
+        return after
+
+    async def step(self, origin: bytes) -> None:
+        """Look at the parent and the name servers, and take the steps that are due."""
+        version = self._version(origin)
+        before = version.record.signing
+        if before is None:
+            return
+        new = before.keys[-1]
+        spread = new.known_at is None and await self.survey.has_spread(version.zone, new.serial)
+        view = self._view(origin, before, await self.survey.parent(origin))
+        after = steps.advance(before, view, self._now(), spread=spread)
+        await self._store.put_signing(origin, before, after and self._resealed(origin, after))
+        if after is None or not (after.ending or after.wanted):
+            return
+        if await self.set_ds(origin, after.wanted):
+            view = self._view(origin, after, await self.survey.parent(origin))
+            await self._store.put_signing(origin, after, steps.observe(after, view, self._now()))
+
+    async def set_ds(self, origin: bytes, key: ZoneKey | None) -> bool:
+        """Set or remove the DS in a parent of ours. Return whether that has changed it."""
+        above = own_parent(self._zones.catalog, origin)
+        before = None if above is None else self._zones.version(above.origin)
+        entry = None if before is None else before.zone.entries.get(origin)
+        servers = None if entry is None else entry.get(NS)
+        if before is None or servers is None:
+            return False
+        ttl = min(KEY_TTL, servers.ttl)
+        ds = None if key is None else RRset(DS, ttl, (ds_of(origin, key.dnskey),))
+        after = edit(before.zone, [Change(origin, DS, ds)])
+        if after is not before.zone:
+            await self._store.put(before, after, {origin, after.origin})
+        return after is not before.zone
+
+    def lacks_ds(self, origin: bytes) -> bool:
+        """Return whether a parent of ours delegates a zone without a DS."""
+        above = own_parent(self._zones.catalog, origin)
+        entry = None if above is None else above.entries.get(origin)
+        return entry is not None and entry.get(NS) is not None and entry.get(DS) is None
+
+    def needs_sealing(self, signing: Signing) -> bool:
+        """Return whether a key is sealed by a vault key that all gateways have replaced (9.4)."""
+        vault = self._vault
+        return (
+            vault is not None
+            and not all(key.sealed.startswith(vault.key_id) for key in signing.keys)
+            and all(vault.key_id in ids[:1] for ids in self._others().values())
+        )
+
+    def _resealed(self, origin: bytes, signing: Signing) -> Signing:
+        vault, record = self._vault, head_key(origin)
+        if vault is None or not self.needs_sealing(signing):
+            return signing
+        keys = (
+            replace(key, sealed=vault.seal(record, vault.open(record, key.sealed)))
+            for key in signing.keys
+        )
+        return replace(signing, keys=tuple(keys))
+
+    def _view(self, origin: bytes, signing: Signing, answers: Answers) -> ParentView:
+        view = parent_view(origin, [key.dnskey for key in signing.keys], answers)
+        (self.mismatched.add if view.foreign else self.mismatched.discard)(origin)
+        return view
+
+    def _version(self, origin: bytes) -> Version:
+        if (fault := self._zones.faults.get(origin)) is not None:
+            raise UnsafeStep("zone_rejected", f"the zone is not in force as last written: {fault}")
+        version = self._zones.version(origin)
+        if version is None:
+            raise Conflict(0)
+        return version
+
+    def _new_key(self, version: Version) -> ZoneKey:
+        vault, head = self._vault, version.record
+        if vault is None:
+            raise UnsafeStep("no_vault", f"this gateway cannot seal a private key; {_VAULT}")
+        if locked := sorted(
+            name for name, ids in self._others().items() if vault.key_id not in ids
+        ):
+            raise UnsafeStep("no_vault", f"{locked[0]} could not read the private key; {_VAULT}")
+        # Resolvers try only a few keys with one tag.
+        taken = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()
+        dnskey, private = generate()
+        while key_tag(dnskey) in taken:
+            dnskey, private = generate()
+        return ZoneKey(dnskey, vault.seal(head_key(head.origin), private), next_serial(head.serial))
+
+    def _now(self) -> int:
+        """Return the time, if the bus has the same. A wrong one would spoil all signatures."""
+        now, bus_time = self.wall(), self._store.durable.bus_time
+        if bus_time is not None and abs(now - bus_time) > steps.CLOCK_TOLERANCE:
+            raise UnsafeStep(
+                "wrong_clock",
+                f"it is {steps.utc_text(now)} at this gateway, but {steps.utc_text(bus_time)} at "
+                "the bus; set the clocks",
+            )
+        return int(now)

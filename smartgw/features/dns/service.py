@@ -1,0 +1,307 @@
+"""The DNS server of a gateway: its zones, its sockets and its answers for the API (contract 8).
+
+It answers on the network only after all zones are known, so that it denies no existing name. With
+several workers, it runs in the control process.
+"""
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cached_property, partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from smartgw.base.os import descriptors
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.vault import make_vault
+from smartgw.control.health.heartbeat import DnsReport, GatewayReport
+from smartgw.features.dns.catalog import Zones
+from smartgw.features.dns.store import ZoneStore
+from smartgw.state.desired import Desired
+from smartgw.state.interface import DurableState
+from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dnssec.signed_zone import SignedZone
+from smartgw_dns.dnssec.signing import CLOCK_TOLERANCE
+from smartgw_dns.forwarder import AT_ONCE, Forwarder
+from smartgw_dns.respond import Responder
+from smartgw_dns.server import CONNECTIONS, Server
+from smartgw_dns.zones.catalog import Catalog
+from smartgw_dns.zones.names import text_of
+from smartgw_hosts.protocol import addresses
+from smartgw_hosts.protocol.identity import Identity
+
+if TYPE_CHECKING:
+    # Imported late, because most gateways have no secondary and no signed zone.
+    from smartgw.features.dns.keys import ZoneKeys
+    from smartgw.features.dns.secondaries import Secondaries
+    from smartgw.features.dns.upkeep import SigningUpkeep
+
+SHOWN: Final = 3
+"""Zones that a line about faults names."""
+_COOKIES: Final = b"smartgw/dns-cookies/v1"
+
+_log = logging.getLogger(__name__)
+
+
+class Nameserver:
+    """Create it in its loop, `start` it, pass each change of the shared state, and `stop` it.
+
+    Args:
+        listeners: pairs of sockets to serve.
+        durable: the store of the zones, or None.
+        identity: the cluster's identity. Its gateways accept each other's DNS cookies.
+
+    Attributes:
+        aside: runs the work on large zones.
+        zones: the zones in force.
+        store: writes zones, None without a store.
+        responder: answers packets.
+        secondaries: serves and notifies them, None if there are none.
+        forwarder: asks other servers, None if that is off.
+        resolved: the number of questions that the API answered, by the caller's role.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        listeners: Sequence[ListeningSocket],
+        durable: DurableState | None,
+        identity: Identity | None,
+    ) -> None:
+        dns = settings.dns
+        self.aside = BackgroundExecutor()
+        self._settings, self._vault = settings, make_vault(settings)
+        self.zones = Zones(self._changed, self.aside, self._vault)
+        self.store = None if durable is None else ZoneStore(durable, self.zones, self.aside)
+        self.responder = Responder(_cookie_secret(identity), dns.rate, time.time)
+        resolvers = [split_host_port(address) for address in dns.resolvers]
+        room = descriptors.auxiliary()
+        self.forwarder = Forwarder(resolvers, at_once=min(AT_ONCE, room)) if resolvers else None
+        self.resolved = {"session": 0, "service": 0}
+        self._server: Server | None = None
+        if listeners:
+            datagram, stream = (
+                [one.socket for one in listeners if one.name == name] for name in (DNS_UDP, DNS_TCP)
+            )
+            pairs = list(zip(datagram, stream, strict=True))
+            self._server = Server(self.responder, pairs, connections=min(CONNECTIONS, room))
+        self._serving: asyncio.Task[None] | None = None
+        self._released = False
+        self._vault_keys: dict[str, Sequence[str]] = {}
+        self._upkeep: SigningUpkeep | None = None
+        self.secondaries: Secondaries | None = None
+        if dns.secondary:
+            from smartgw.features.dns import secondaries
+
+            self.secondaries = secondaries.Secondaries(dns, self.responder, self.store)
+
+    def follow(self, desired: Desired, origins: Collection[bytes]) -> None:
+        """Apply a change of the shared state, which affects these zones."""
+        self.zones.follow(desired, origins)
+        if self.secondaries is not None:
+            self.secondaries.follow_state(desired, origins)
+
+    async def release(self) -> None:
+        """Stop serving the sockets, because the next generation does."""
+        released, self._released = self._released, True
+        if not released and self._serving is not None and self._server is not None:
+            await asyncio.gather(self._serving, return_exceptions=True)
+            await self._server.stop()
+        for part in (self.secondaries, self._upkeep):
+            if part is not None:
+                await part.stop()
+
+    async def stop(self) -> None:
+        """Stop everything. Further calls do nothing."""
+        await self.release()
+        if self.store is not None:
+            await self.store.stop()
+        await self.zones.stop()
+
+    def _changed(self, catalog: Catalog) -> None:
+        before, self.responder.catalog = self.responder.catalog, catalog
+        for origin in catalog.zones.differing(before.zones):
+            if self.secondaries is not None:
+                self.secondaries.follow_zone(origin)
+            zone = catalog.zones.get(origin)
+            needed = isinstance(zone, SignedZone) and self.store is not None and not self._released
+            if needed and self._upkeep is None:
+                from smartgw.features.dns import upkeep
+
+                self._upkeep = upkeep.SigningUpkeep(self.keys)
+            if self._upkeep is not None:
+                self._upkeep.follow(origin, zone)
+        if self._serving is None and self._server is not None and not self._released:
+            self._serving = asyncio.create_task(self._serve(self._server), name="dns")
+
+    async def _serve(self, server: Server) -> None:
+        await server.start()
+        if self.secondaries is not None:
+            self.secondaries.start()
+        where = ", ".join(f"{host} port {port}" for host, port in server.addresses)
+        _log.info("DNS: serving %d zones at %s", self.zones.count, where)
+
+    # ---- secondaries and signed zones ----
+
+    @cached_property
+    def keys(self) -> "ZoneKeys":
+        """Takes the steps of signed zones. It needs a store."""
+        from smartgw.features.dns import keys, survey
+        from smartgw_dns.authority import Authority
+
+        assert self.store is not None, "the settings name a bucket"
+        domains = self._settings.domains
+        authority = Authority(
+            lambda: self.zones.catalog,
+            [*map(split_host_port, domains.resolvers)],
+            partial(addresses.public, networks=domains.networks),
+        )
+        asking = survey.ZoneSurvey(lambda: self.zones.catalog, authority, self.ask_secondaries)
+        return keys.ZoneKeys(
+            self.store, asking, self.aside, self._vault, lambda: self._vault_keys, time.time
+        )
+
+    def hasten(self, origin: bytes) -> None:
+        """Look at the parent of a signed zone soon."""
+        if self._upkeep is not None:
+            self._upkeep.hasten(origin)
+
+    async def ask_secondaries(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
+        """Ask each secondary of a zone. Return the answers by address."""
+        return {} if self.secondaries is None else await self.secondaries.ask(origin, name, rdtype)
+
+    def report(self) -> DnsReport:
+        """Return what other gateways need to know of this one."""
+        vault = self._vault
+        return DnsReport(
+            notifies=() if self.secondaries is None else self.secondaries.notified,
+            vault_keys=() if vault is None else tuple(filter(None, (vault.key_id, vault.second))),
+        )
+
+    def hear(self, reports: Iterable[GatewayReport]) -> None:
+        """Take the current reports of all other gateways. The first by name notifies first."""
+        # The gateway of a tenant has no zones.
+        others = {one.name: one.dns for one in reports if one.dns and not one.tenants}
+        before, self._vault_keys = self._vault_keys, {n: r.vault_keys for n, r in others.items()}
+        if self._upkeep is not None and before != self._vault_keys:
+            self._upkeep.reseal()
+        if self.secondaries is not None:
+            own = f"{self._settings.cluster}/{self._settings.gateway}"
+            self.secondaries.left_to_others = {
+                address for name, one in others.items() if name < own for address in one.notifies
+            }
+
+    # ---- how it stands ----
+
+    @property
+    def known(self) -> bool:
+        """Whether all zones are known."""
+        return self.zones.known or self.store is None
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield what is wrong now."""
+        faults = self.zones.faults
+        if not self.known and self.zones.waiting:
+            yield PartFault(ProblemId.ZONES_LOADING, {"waiting": self.zones.waiting})
+        if faults:
+            names = ", ".join(text_of(origin) for origin in sorted(faults)[:SHOWN])
+            more = f" and {len(faults) - SHOWN} more" if len(faults) > SHOWN else ""
+            facts = {"count": len(faults), "zones": names + more, "why": faults[min(faults)]}
+            yield PartFault(ProblemId.ZONE_REJECTED, facts)
+        parts = [part for part in (self.secondaries, self._upkeep) if part is not None]
+        for part in parts:
+            yield from part.faults()
+        bus_time = self.store.durable.bus_time if parts and self.store is not None else None
+        if bus_time is not None and abs(ahead := time.time() - bus_time) > CLOCK_TOLERANCE:
+            facts = {
+                "minutes": round(abs(ahead) / 60),
+                "side": "behind" if ahead < 0 else "ahead of",
+            }
+            yield PartFault(ProblemId.GATEWAY_CLOCK, facts)
+
+    def status(self) -> dict[str, Any]:
+        """Return the section of the status."""
+        server = self._server
+        counts = None if server is None else server.counts
+        bound = () if server is None else server.addresses
+        return {
+            "listen": [f"{host} port {port}" for host, port in bound],
+            "known": self.known,
+            "zones": self.zones.count,
+            "records": self.zones.records,
+            "waiting": self.zones.waiting,
+            "faults": {text_of(origin): fault for origin, fault in self.zones.faults.items()},
+            "recursion": self.forwarder is not None,
+            "queries": 0 if counts is None else counts.queries_udp + counts.queries_tcp,
+            "limited": self.responder.rates.limited,
+            "resolved": dict(self.resolved),
+        }
+
+    def families(self) -> Iterable[Family]:
+        """Return the metrics."""
+        zones = self.zones
+        yield gauge("smartgw_dns_zones", "Zones in force.", zones.count)
+        yield gauge("smartgw_dns_records", "Records of all zones in force.", zones.records)
+        yield gauge(
+            "smartgw_dns_zone_faults",
+            "Zones whose newest version is invalid.",
+            len(zones.faults),
+        )
+        signed = () if self._upkeep is None else self._upkeep.zones.values()
+        yield gauge("smartgw_dns_signed_zones", "Signed zones in force.", len(signed))
+        yield gauge(
+            "smartgw_dns_signature_seconds_left",
+            "Time until the first signature ends; infinite without a signed zone.",
+            min((zone.signer.validity[1] for zone in signed), default=math.inf) - time.time(),
+        )
+        if self.secondaries is not None:
+            yield from self.secondaries.families()
+        if self._server is not None:
+            yield from _wire_families(self._server)
+            limited = self.responder.rates.limited
+            yield counter("smartgw_dns_limited_total", "Answers above dns.rate.", limited)
+            yield counter(
+                "smartgw_dns_unread_total",
+                "Unusual packets dropped for lack of time.",
+                self.responder.unread,
+            )
+        yield by_label(
+            "smartgw_dns_resolved_total", "Questions answered by the API.", "role", self.resolved
+        )
+        if self.forwarder is not None:
+            yield by_label(
+                "smartgw_dns_forwarded_total",
+                "Queries forwarded to other resolvers.",
+                "outcome",
+                self.forwarder.counts,
+            )
+
+
+def _wire_families(server: Server) -> Iterable[Family]:
+    counts = server.counts
+    queries = {"udp": counts.queries_udp, "tcp": counts.queries_tcp}
+    yield by_label("smartgw_dns_queries_total", "Received packets.", "transport", queries)
+    answers = {"udp": counts.answered_udp, "tcp": counts.answered_tcp}
+    yield by_label("smartgw_dns_answers_total", "Sent packets.", "transport", answers)
+    yield counter("smartgw_dns_unsent_total", "Answers that could not be sent.", counts.unsent)
+    yield gauge("smartgw_dns_connections", "Open TCP connections.", len(server.connections))
+    yield counter(
+        "smartgw_dns_turned_away_total", "TCP connections above a limit.", counts.turned_away
+    )
+
+
+def _cookie_secret(identity: Identity | None) -> bytes:
+    """Return a secret of 32 bytes that all gateways of the cluster share; a random one without
+    identity.
+    """
+    if identity is None:
+        return secrets.token_bytes(32)
+    # The signature of a context that is signed for nothing else is known to nobody else.
+    return blake2b(identity.sign(_COOKIES, b""), digest_size=32).digest()

@@ -1,0 +1,133 @@
+"""The settings of DNS (8.2, 8.4, 8.7)."""
+
+import base64
+import re
+from ipaddress import ip_address
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from smartgw.base.settings.values import (
+    FilePath,
+    HostPort,
+    Section,
+    refuse,
+    shown,
+    split_host_port,
+    unique,
+)
+
+_NAME = re.compile(r"[a-z0-9_/-]{1,63}(\.[a-z0-9_/-]{1,63})*")
+_LONGEST_NAME = 200
+"""A catalog zone needs room for the labels of its members."""
+_SHORTEST_SECRET = 16
+
+
+def _address(value: str) -> str:
+    try:
+        ip_address(split_host_port(value)[0])
+    except ValueError:
+        refuse(f"{shown(value)} is no IP address with a port", 'write "10.0.0.53:53"')
+    return value
+
+
+def _rate(value: object) -> object:
+    if isinstance(value, bool) or not isinstance(value, int):
+        refuse(f"{shown(value)} is not a whole number", "write 200, or 0 for no limit")
+    return value
+
+
+AddressPort = Annotated[HostPort, AfterValidator(_address)]
+
+
+def _name(value: str) -> str:
+    name = value.lower().removesuffix(".")
+    if not _NAME.fullmatch(name) or len(name) > _LONGEST_NAME:
+        refuse(f"{shown(value)} is not a DNS name", "write ASCII labels with dots between them")
+    return name
+
+
+def _zones(value: str) -> str:
+    return f"*.{_name(value[2:])}" if value.startswith("*.") else _name(value)
+
+
+def tsig_secret(text: bytes) -> bytes:
+    """Return the secret in the file of a TSIG key. Raises ValueError."""
+    secret = base64.b64decode(b"".join(text.split()), validate=True)
+    if len(secret) < _SHORTEST_SECRET:
+        raise ValueError("too short")
+    return secret
+
+
+class SecondaryConfig(Section):
+    """Name servers that copy zones from the gateways, with one TSIG key."""
+
+    addresses: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
+        max_length=16,
+        examples=[["198.51.100.53:53"]],
+        description="IP addresses and ports of the servers. They get NOTIFY, and are asked for "
+        "their serials. The key allows transfers from any address.",
+    )
+    key_name: Annotated[str, AfterValidator(_name)] = Field(
+        examples=["ns2"], description="Name of the TSIG key, the same as at the secondary."
+    )
+    key_file: FilePath = Field(
+        examples=["/etc/smartgw/ns2.key"],
+        description="File with the secret of the key in base64: `openssl rand -base64 32`.",
+    )
+    algorithm: Literal["hmac-sha256", "hmac-sha384", "hmac-sha512"] = Field(
+        default="hmac-sha256", description="Algorithm of the key."
+    )
+    zones: tuple[Annotated[str, AfterValidator(_zones)], ...] | None = Field(
+        default=None,
+        examples=[["example.com", "*.example.com"]],
+        description="The zones that it may copy, by default all. `*.example.com` stands for all "
+        "zones below that name.",
+    )
+    catalog: Annotated[str, AfterValidator(_name)] | None = Field(
+        default=None,
+        examples=["catalog.invalid"],
+        description="Name of a catalog zone (RFC 9432) that lists its zones, so that it adds and "
+        "removes them by itself. None by default.",
+    )
+
+
+def _own_keys(secondaries: tuple[SecondaryConfig, ...]) -> tuple[SecondaryConfig, ...]:
+    if len({one.key_name for one in secondaries}) < len(secondaries):
+        refuse("has two tables with one key_name", "list all addresses of a key in one table")
+    return secondaries
+
+
+class DnsConfig(Section):
+    """The DNS server for the zones in `state.bucket`."""
+
+    listen: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
+        default=(),
+        max_length=16,
+        examples=[["192.0.2.53:53", "[2001:db8::53]:53"]],
+        description="IP addresses and ports of the DNS server, over UDP and TCP. None by default: "
+        "then only the API answers queries. A port below 1024 needs permission to bind it. Use the"
+        " addresses that clients query instead of 0.0.0.0.",
+    )
+    rate: Annotated[int, BeforeValidator(_rate), Field(ge=0, le=1_000_000)] = Field(
+        default=200,
+        description="Maximum number of similar UDP answers a second to one network (IPv4 /24, IPv6"
+        " /56), 0 for no limit. Above it, half of the answers are dropped and the others "
+        "truncated, so that real resolvers repeat the query over TCP. This protects others from "
+        "floods with their forged address. Large resolvers without DNS cookies may notice a low "
+        "value.",
+    )
+    resolvers: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
+        default=(),
+        max_length=8,
+        examples=[["10.0.0.53:53"]],
+        description="Resolvers that answer services' API queries for names outside the gateway's "
+        "zones. None by default: then such queries are refused. Sessions and the DNS server never "
+        "use them.",
+    )
+    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_own_keys)] = Field(
+        default=(),
+        max_length=64,
+        description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
+        "gateways the same tables.",
+    )

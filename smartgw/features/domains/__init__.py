@@ -1,0 +1,1 @@
+"""Custom domains: claims, ownership proofs and periodic checks."""

@@ -1,0 +1,527 @@
+"""The API's operations on custom domains: claim, check, assign and release (contract 7.1, 7.4,
+7.8).
+"""
+
+import asyncio
+import base64
+import secrets
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from math import ceil
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Do,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.quotas import Metering
+from smartgw.control.api.resources import (
+    Records,
+    clash,
+    etag_of,
+    no_state,
+    not_stored,
+    unavailable,
+    updated_at,
+)
+from smartgw.control.api.responses import ApiError, rfc3339
+from smartgw.control.feature import GatewayView
+from smartgw.features.domains import hints
+from smartgw.features.domains import lifecycle as life
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.names import WILDCARD, NameRefused, canonical_domain, proven_at
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFinding,
+    ProofVerdict,
+    cname_target,
+)
+from smartgw.features.domains.public_suffixes import is_public_suffix, registered
+from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, domain_key
+from smartgw.proxy.auth.jwt import Role
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
+from smartgw.state.kinds import App, Record, RecordKind, app_key
+from smartgw_hosts.protocol.ids import check_app_id
+
+if TYPE_CHECKING:
+    from smartgw.features.domains.service import DomainWatcher
+
+_ATTEMPTS: Final = 6
+_MOST_CLAIMS: Final = 1_000
+"""Claims of one app, whatever their state, from which on sessions can add none."""
+_EXPLAINED: Final = 5
+"""Maximum number of claims that `explain` shows."""
+_AWAY = ResponseSpec(
+    503, "The state is not known, or the change cannot be stored now.", models.Error
+)
+_UNKNOWN = ResponseSpec(404, "The app has no such domain.", models.Error)
+_PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
+
+LIST_DOMAINS = Operation(
+    "list_domains",
+    "GET",
+    "/api/v3/domains",
+    "Domains that apps have claimed",
+    "By domain. Exact hostnames that a service wrote into an app are not among them.",
+    "domains",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of domains.", models.DomainList), _AWAY),
+    query=models.DomainsPage,
+    about=About.TENANTS,
+)
+READ_DOMAIN = Operation(
+    "read_domain",
+    "GET",
+    _PATH,
+    "One domain of an app",
+    "The records to set, what each cluster sees, and what is missing.",
+    "domains",
+    Access.SERVICE,
+    (ResponseSpec(200, "The domain.", models.Domain), _UNKNOWN, _AWAY),
+    versioned=True,
+)
+PUT_DOMAIN = Operation(
+    "put_domain",
+    "PUT",
+    _PATH,
+    "Claim a domain for an app",
+    "It is served at every gateway within two seconds of its proof. Safe to repeat: the records "
+    "stay the same. A domain that another app has moves once this app has proven it by DNS.",
+    "domains",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Claimed before.", models.Domain),
+        ResponseSpec(201, "Claimed.", models.Domain),
+        ResponseSpec(403, "A session asks for what only services may.", models.Error),
+        ResponseSpec(404, "The app is not registered.", models.Error),
+        ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
+        _AWAY,
+    ),
+    body=models.DomainWrite,
+)
+CHECK_DOMAIN = Operation(
+    "check_domain",
+    "POST",
+    f"{_PATH}/check",
+    "Look at the proof of a domain now",
+    "For whoever has just changed the DNS: once in 10 s a domain. Answers with what was seen.",
+    "domains",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "What was seen.", models.Domain),
+        _UNKNOWN,
+        ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
+        _AWAY,
+    ),
+)
+DELETE_DOMAIN = Operation(
+    "delete_domain",
+    "DELETE",
+    _PATH,
+    "Release a domain",
+    "It is served no more. Claimed again within 30 days it has the same records.",
+    "domains",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is released."), _UNKNOWN, _AWAY),
+)
+
+
+class Domains:
+    """`bounds` are the operations of services with what they do, `for_sessions` those that
+    signed-in sessions may call, too: none without a `metering` to charge them.
+    """
+
+    def __init__(self, gateway: GatewayView, audit: Audit, metering: Metering | None) -> None:
+        self._gateway = gateway
+        self._audit = audit
+        self._records = Records(
+            lambda: gateway.durable, audit, RecordKind.DOMAINS, "domain", self._json
+        )
+        asking: tuple[Bound, ...] = (
+            (READ_DOMAIN, self._read),
+            (PUT_DOMAIN, self._put),
+            (CHECK_DOMAIN, self._check),
+        )
+        self.for_sessions: tuple[Bound, ...] = ()
+        if metering is not None:
+            self.for_sessions = tuple(_for_sessions(*bound, metering) for bound in asking)
+            asking = ()
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_DOMAINS, self._list),
+            *asking,
+            (DELETE_DOMAIN, self._delete),
+        )
+
+    async def _list(self, call: Call) -> Reply:
+        page: models.DomainsPage = call.query
+        await _read_suffixes()
+
+        def wanted(record: Record) -> bool:
+            return (
+                isinstance(record, DomainClaim)
+                and page.app_id in (None, record.app_id)
+                and page.state in (None, record.state)
+            )
+
+        return await self._records.page(call, "domains", wanted)
+
+    async def _read(self, call: Call) -> Reply:
+        app_id, domain = await self._subject(call)
+        return self._records.read(call, domain_key(domain, app_id), domain)
+
+    async def _put(self, call: Call) -> Reply:
+        app_id, domain = await self._subject(call)
+        wanted: models.DomainWrite = call.body
+        watcher, durable = self._known()
+        key = domain_key(domain, app_id)
+        if call.service.role is Role.SESSION:
+            known = durable.desired.claim(domain, app_id) is not None
+            _check_session(wanted, 0 if known else watcher.of_app(app_id))
+        for _ in range(_ATTEMPTS):
+            try:
+                if durable.desired.app(app_id) is None:
+                    await durable.look()
+                desired = durable.desired
+                if desired.app(app_id) is None:
+                    message = f"no app {app_id} is registered; register it first"
+                    raise ApiError(404, "unknown_app", message)
+                if wanted.source is not None and desired.holder(domain) != app_id:
+                    await self._transfer(call, durable, domain, wanted.source, app_id)
+                    desired = durable.desired
+                stored = desired.stored(key)
+                before = None if stored is None else stored.record
+                assert before is None or isinstance(before, DomainClaim)
+                if desired.holder(domain) == app_id and (before is None or not before.served):
+                    raise _taken(f"{domain} is one of the app's hostnames, which need no proof")
+                await self._contest(watcher, before, mapped=wanted.mapped)
+                claim = requested_claim(before, domain, app_id, mapped=wanted.mapped)
+                if stored is not None and claim == before:
+                    return Reply(self._json(desired, stored), 200, etag_of(stored))
+                after = await durable.write(claim, 0 if stored is None else stored.revision)
+            except Conflict:
+                await self._look(durable)
+                continue
+            except NameTaken:
+                raise _taken(f"another app has {domain}") from None
+            except StateUnavailable as error:
+                raise not_stored(error) from None
+            watcher.hurry(key)
+            old = None if stored is None else self._json(desired, stored)
+            new = self._json(durable.desired, after)
+            subject = {"app_id": app_id, "domain": domain}
+            await self._audit.note(call.service, call.request_id, "domain.put", subject, old, new)
+            return Reply(new, 201 if stored is None else 200, etag_of(after))
+        raise clash()
+
+    async def _transfer(
+        self, call: Call, durable: DurableState, domain: str, source: str, app_id: str
+    ) -> None:
+        """Move a domain to another app. It keeps its token, so its DNS records stay valid.
+
+        The new claim is stored before the old one is deleted. If this fails in between, the next
+        check still finds the proof.
+        """
+        desired = durable.desired
+        claim, gone = moved_claims(desired, domain, source, app_id, {})
+        stored = desired.stored(domain_key(domain, source))
+        own = desired.stored(domain_key(domain, app_id))
+        assert stored is not None, "it is served"
+        pending = replace(claim, state=ClaimState.PENDING)
+        claimed = await durable.write(pending, 0 if own is None else own.revision)
+        await durable.write(gone, stored.revision)
+        await durable.write(claim, claimed.revision)
+        subject = {"app_id": app_id, "domain": domain}
+        await self._audit.note(
+            call.service, call.request_id, "domain.move", subject, {"app_id": source}, subject
+        )
+
+    async def _contest(
+        self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
+    ) -> None:
+        """Decide between several claims for a proven domain. Raises ApiError."""
+        if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
+            return
+        if await watcher.held(claim, claim.proof or DomainProof.FILE):
+            raise _taken(
+                f"another app has {claim.domain}, and its record is still in the DNS: remove the "
+                "records of smartgw there that are not this app's, and ask again"
+            )
+
+    async def _check(self, call: Call) -> Reply:
+        app_id, domain = await self._subject(call)
+        watcher, durable = self._known()
+        key = domain_key(domain, app_id)
+        if durable.desired.claim(domain, app_id) is None:
+            await self._look(durable)
+        claim = durable.desired.claim(domain, app_id)
+        if claim is None:
+            raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
+        wait = watcher.wait(key)
+        if wait > 0:
+            raise ApiError(
+                429,
+                "checked_just_now",
+                f"{domain} was looked at a moment ago; ask again in {ceil(wait)} s",
+                fields={"Retry-After": str(ceil(wait))},
+            )
+        try:
+            await watcher.check(key)
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        return self._records.read(call, key, domain)
+
+    async def _delete(self, call: Call) -> Reply:
+        app_id, domain = await self._subject(call)
+        _, durable = self._known()
+        key = domain_key(domain, app_id)
+        for _ in range(_ATTEMPTS):
+            await self._look(durable)
+            stored = durable.desired.stored(key)
+            if stored is None or not isinstance(stored.record, DomainClaim):
+                raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
+            claim = stored.record
+            gone = released_claim(claim)
+            if gone == claim:
+                return Reply(None, 204)
+            old = self._json(durable.desired, stored)
+            try:
+                await durable.write(gone, stored.revision)
+            except Conflict:
+                continue
+            except StateUnavailable as error:
+                raise not_stored(error) from None
+            subject = {"app_id": app_id, "domain": domain}
+            await self._audit.note(
+                call.service, call.request_id, "domain.delete", subject, old, None
+            )
+            return Reply(None, 204)
+        raise clash()
+
+    async def app_deleted(self, app_id: str) -> None:
+        """Delete the claims of an app before the app, so that a later app with the same id has
+        none.
+        """
+        watcher = self._gateway.domains
+        if watcher is not None:
+            try:
+                await watcher.release(app_id)
+            except StateUnavailable as error:
+                raise not_stored(error) from None
+
+    def explain(self, hostname: str) -> list[dict[str, str]]:
+        """Return the claims for an unknown hostname, and what each of them lacks."""
+        watcher, durable = self._gateway.domains, self._gateway.durable
+        if watcher is None or durable is None:
+            return []
+        found: list[dict[str, str]] = []
+        for domain in (hostname, f"{WILDCARD}{hostname.partition('.')[2]}"):
+            for key in watcher.claims(domain)[:_EXPLAINED]:
+                stored = durable.desired.stored(key)
+                if stored is not None:
+                    claim = self._json(durable.desired, stored)
+                    result = f"{domain} is claimed by {claim['app_id']}, {claim['state']}"
+                    result += f": {claim['hint']}" if claim["hint"] else ""
+                    found.append({"step": "domain", "result": result})
+        return found
+
+    # ---- steps ----
+
+    def _known(self) -> "tuple[DomainWatcher, DurableState]":
+        watcher, durable = self._gateway.domains, self._gateway.durable
+        if watcher is None or durable is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable("the state is not known yet, for the bus has not been there")
+        return watcher, durable
+
+    async def _look(self, durable: DurableState) -> None:
+        try:
+            await durable.look()
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+
+    async def _subject(self, call: Call) -> tuple[str, str]:
+        """Return the normalised app id and domain of a path."""
+        try:
+            app_id = check_app_id(call.path["app_id"])
+        except ValueError as error:
+            raise ApiError(400, "bad_parameter", str(error), parameter="app_id") from None
+        await _read_suffixes()
+        try:
+            domain = canonical_domain(call.path["domain"], self._gateway.reserved, is_public_suffix)
+        except NameRefused as refused:
+            more = {"fault": refused.fault.value}
+            raise ApiError(400, "bad_domain", str(refused), parameter="domain", more=more) from None
+        return app_id, domain
+
+    def _json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
+        claim = stored.record
+        assert isinstance(claim, DomainClaim)
+        watcher = self._gateway.domains
+        zone = claim.zone or registered(proven_at(claim.domain))
+        base = self._gateway.settings.base_domains[0]
+        records = hints.expected(claim.domain, claim.app_id, claim.token, base, zone)
+        missing = [
+            look for _, look in claim.looks if look.finding.verdict is not ProofVerdict.PROVEN
+        ]
+        proof, finding = (
+            (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
+        )
+        if claim.proof is not None and claim.state in life.OVER:
+            # Who gave it up is told like who lost it.
+            taken = desired.holder(claim.domain) not in (None, claim.app_id)
+            claim = replace(claim, taken=claim.taken or taken)
+        due = None if watcher is None else watcher.next_look(domain_key(claim.domain, claim.app_id))
+        return {
+            "domain": claim.domain,
+            "app_id": claim.app_id,
+            "state": claim.state.value,
+            "served": claim.served,
+            "mapped": claim.mapped,
+            "taken": claim.taken,
+            "since": rfc3339(claim.since),
+            "zone": zone,
+            "expected": [
+                {
+                    "proof": record.proof.value,
+                    "type": record.type,
+                    "host": record.host,
+                    "name": record.name,
+                    "value": record.value,
+                    "text": record.text,
+                }
+                for record in records
+                if claim.token
+            ],
+            "target": cname_target(claim.token, base) if claim.token else "",
+            "seen": {
+                cluster: {
+                    "at": rfc3339(look.at),
+                    "proof": look.proof.value,
+                    "verdict": look.finding.verdict.value,
+                    "reason": look.finding.reason and look.finding.reason.value,
+                    "seen": look.finding.seen,
+                }
+                for cluster, look in claim.looks
+            },
+            "reason": finding.reason and finding.reason.value,
+            "hint": self._hint(claim, proof, finding, records),
+            "next_check_at": None if due is None else rfc3339(due),
+            "etag": etag_of(stored),
+            "updated_at": updated_at(stored),
+        }
+
+    def _hint(
+        self,
+        claim: DomainClaim,
+        proof: DomainProof,
+        finding: ProofFinding,
+        records: tuple[hints.Expected, ...],
+    ) -> str:
+        if claim.taken:
+            return "another app has proven the domain since; claim it again to have it back"
+        if claim.state in life.OVER:
+            return "claim it again: its records stay the same for 30 days"
+        if finding.reason is not None:
+            seen = [name for name, look in claim.looks if look.finding == PROVEN]
+            missing = [name for name, look in claim.looks if look.finding != PROVEN]
+            told = hints.hint(finding, proof, records)
+            # After a mistake is mended one cluster sees it first.
+            both = f"{' and '.join(seen)} found it, {' and '.join(missing)} not yet: "
+            return both + told if seen else told
+        if claim.state is ClaimState.PROVEN and claim.mapped:
+            return "it is proven, but another app has it: ask for it again to hear what stands"
+        if claim.state is ClaimState.PROVEN:
+            return "it is proven; a service has to map it"
+        watcher = self._gateway.domains
+        need = 1 if watcher is None else watcher.quorum
+        if claim.looks and not claim.served and len(claim.looks) < need:
+            return (
+                f"seen by {len(claim.looks)} cluster(s), and {need} must see it (domains.clusters)"
+            )
+        return ""
+
+
+def requested_claim(
+    before: DomainClaim | None, domain: str, app_id: str, *, mapped: bool, held: bool = False
+) -> DomainClaim:
+    """Return an app's claim after it has requested a domain. `held` is as in `life.ask`."""
+    now = time.time()
+    token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
+    after = life.ask(None if before is None else before.life, now, token, mapped=mapped, held=held)
+    if before is None or before.token != after.token or before.state in life.OVER:
+        return DomainClaim(domain, app_id, after.token, after.state, mapped, now, now)
+    return replace(before, state=after.state, mapped=after.mapped, since=after.since)
+
+
+def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
+    """Return a claim after its app has released it. `app_deleted` is as in `life.release`."""
+    after = life.release(claim.life, time.time(), app_deleted=app_deleted)
+    return replace(claim, state=after.state, since=after.since, token=after.token)
+
+
+def moved_claims(
+    desired: Desired, domain: str, source: str, app_id: str, written: Mapping[str, object]
+) -> tuple[DomainClaim, DomainClaim]:
+    """Return the claims of `app_id` and of `source` after a served domain has moved between them.
+
+    `written` has the other records of the same change, which may include the app `app_id`.
+
+    Raises:
+        ApiError: The apps belong to different tenants, or `source` does not serve the domain.
+    """
+    old = desired.app(source)
+    new = written.get(app_key(app_id), desired.app(app_id))
+    if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
+        raise _taken(f"{source} and {app_id} are not apps of one tenant")
+    held = desired.claim(domain, source)
+    if held is None or not held.served:
+        raise _taken(f"{source} has no domain {domain} that could move")
+    now = time.time()
+    claim = replace(held, app_id=app_id, mapped=True, since=now, asked=now)
+    return claim, released_claim(held, app_deleted=True)
+
+
+async def _read_suffixes() -> None:
+    """Load the list of public suffixes in a thread, because it takes too long for the event
+    loop.
+    """
+    await asyncio.to_thread(is_public_suffix, "com")
+
+
+def _for_sessions(operation: Operation, do: Do, metering: Metering) -> Bound:
+    """Open an operation to sessions, each call of which costs as much as a DNS query."""
+
+    async def charged(call: Call) -> Reply | web.StreamResponse:
+        if call.service.role is Role.SESSION:
+            await metering.charge(call.request, call.service, 1)
+        return await do(call)
+
+    return replace(operation, access=Access.SIGNED_IN), charged
+
+
+def _check_session(wanted: models.DomainWrite, claims: int) -> None:
+    """Refuse what only services may ask for; `claims` stand before a new one. Raises ApiError."""
+    if wanted.mapped or wanted.source is not None:
+        message = 'only a service has a domain served: send {"mapped": false}'
+        raise ApiError(403, "not_allowed", message)
+    if claims >= _MOST_CLAIMS:
+        message = f"the app has {claims} domains: only a service can claim more"
+        raise ApiError(403, "not_allowed", message)
+
+
+def _taken(message: str) -> ApiError:
+    return ApiError(409, "name_taken", message)

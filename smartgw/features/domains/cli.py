@@ -1,0 +1,297 @@
+"""`smartgw domains`: adds, checks and removes custom domains."""
+
+import argparse
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import quote
+
+from smartgw.cli import names as known
+from smartgw.cli.client import (
+    GATEWAY,
+    LONG_TIMEOUT,
+    WHERE,
+    ApiAnswer,
+    ApiEndpoint,
+    action,
+    ask_any,
+    done,
+    endpoints,
+    name_absent,
+    pages,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import listing, show, tell
+from smartgw.cli.parser import argument
+
+HELP = "tenants' own domains: add, check, show, list, remove"
+EXAMPLES = f"""\
+Without an action the domains are listed. `add` prints the records to set at the DNS provider, waits
+for them, and says what it sees; the domain is served at every gateway within two seconds of its
+proof. Ctrl-C ends the waiting alone: the gateways go on looking for 7 days.
+
+{WHERE}
+examples:
+  smartgw domains add shop.example.com --app shop
+  smartgw domains add example.com www.example.com --app shop
+  smartgw domains add shop.example.com --app shop --no-wait --json
+  smartgw domains check shop.example.com
+  smartgw domains show shop.example.com
+  smartgw domains remove shop.example.com
+"""
+_EVERY: Final = 1.0
+"""Seconds between two questions to the gateway, which itself looks every `_LOOK`."""
+_LOOK: Final = 10.5
+_AGREED: Final = 6.0
+"""Seconds within which all clusters have looked after one has found a proof."""
+
+
+ARGUMENTS = GATEWAY
+_DOMAINS = argument("domains", metavar="DOMAIN", nargs="+")
+_APP = argument("--app", metavar="APP", help="where several apps claim the domain")
+ACTIONS = {
+    "add": action(
+        "claim domains for an app, and wait until they are served",
+        argument("--app", metavar="APP", required=True, help="the app's id"),
+        argument(
+            "--from",
+            metavar="APP",
+            dest="source",
+            help="an app of the same tenant that has them now",
+        ),
+        argument("--no-wait", action="store_true", help="print the records and end"),
+        _DOMAINS,
+    ),
+    "check": action("look at the proof now, and say what is missing", _APP, _DOMAINS),
+    "show": action("the records to set, and what was seen", _APP, _DOMAINS),
+    "remove": action("serve them no more", _APP, _DOMAINS),
+    "list": action("all domains", argument("--app", metavar="APP", help="only those of this app")),
+}
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.action == "list":
+        _list(gateways, args)
+        return name_absent("domains", gateways)
+    if args.action == "add":
+        return _add(gateways, args)
+    found = [_act(gateways, args, domain) for domain in args.domains]
+    if args.json:
+        print(json.dumps({"domains": found}))
+    return 0
+
+
+# ---- one domain ----
+
+
+def _path(app: str, domain: str) -> str:
+    return f"/api/v3/apps/{quote(app, safe='')}/domains/{quote(domain, safe='')}"
+
+
+def _act(gateways: Sequence[ApiEndpoint], args: argparse.Namespace, domain: str) -> dict[str, Any]:
+    path = _path(args.app or _app_of(gateways, domain), domain)
+    if args.action == "remove":
+        done(ask_any(gateways, "DELETE", path)[1], (204,))
+        if not args.json:
+            show([f"{domain} is served no more; claimed again it has the same records"])
+        return {"removed": domain}
+    if args.action == "check":
+        found = _look(gateways, path, quiet=args.json)
+    else:
+        found = done(ask_any(gateways, "GET", path)[1])
+    if not args.json:
+        if args.action == "show":
+            show(_records([found], every=True))
+        show(_seen(found))
+    return found
+
+
+def _look(gateways: Sequence[ApiEndpoint], path: str, *, quiet: bool) -> dict[str, Any]:
+    """Have a domain checked now, and return what the clusters agree on."""
+    answer = _check(gateways, path)
+    if answer.status == 429:
+        # The record may have been corrected since the last check.
+        wait = min(_LOOK, float(answer.fields.get("retry-after", _LOOK)))
+        if not quiet:
+            show([f"checked a moment ago; the next check is in {wait:.0f} s"])
+        time.sleep(wait)
+        answer = _check(gateways, path)
+    done(answer, (200, 429))
+    until = time.monotonic() + _AGREED
+    while True:
+        found: dict[str, Any] = done(ask_any(gateways, "GET", path)[1])
+        if not _half_seen(found) or time.monotonic() > until:
+            return found
+        time.sleep(_EVERY)
+
+
+def _half_seen(one: Mapping[str, Any]) -> bool:
+    """Return whether some clusters have found a proof that others must find, too."""
+    found = any(look["verdict"] == "proven" for look in one["seen"].values())
+    return found and one["state"] == "pending"
+
+
+def _check(gateways: Sequence[ApiEndpoint], path: str) -> ApiAnswer:
+    """Have the gateways check a domain now."""
+    # Name servers that do not answer take longer than a gateway may.
+    patient = [replace(gateway, timeout=LONG_TIMEOUT) for gateway in gateways]
+    return ask_any(patient, "POST", f"{path}/check")[1]
+
+
+def _app_of(gateways: Sequence[ApiEndpoint], domain: str) -> str:
+    """Return the app that claims a domain, if there is exactly one."""
+    name = domain.lower().removesuffix(".")
+    claims = [one for one in _all(gateways, None) if one["domain"] == name]
+    live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
+    if not live:
+        raise CommandError(f"no app claims {domain}; smartgw domains add {domain} --app APP")
+    if len(live) > 1:
+        apps = ", ".join(one["app_id"] for one in live)
+        raise CommandError(f"several apps claim {domain}: {apps}; name one with --app")
+    return str(live[0]["app_id"])
+
+
+# ---- add ----
+
+
+def _add(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+    _register(gateways, args.app)
+    found = [_claim(gateways, args.app, domain, args.source) for domain in args.domains]
+    waiting = [one for one in found if not one["served"]]
+    if not args.json:
+        show(_records(waiting, every=False))
+    if not args.no_wait:
+        found = _wait(gateways, args, found)
+    if args.json:
+        print(json.dumps({"domains": found}))
+    return 0
+
+
+def _claim(
+    gateways: Sequence[ApiEndpoint], app: str, domain: str, source: str | None = None
+) -> dict[str, Any]:
+    wanted = {"mapped": True} | ({} if source is None else {"from": source})
+    answer = ask_any(gateways, "PUT", _path(app, domain), wanted)[1]
+    claimed: dict[str, Any] = done(answer, (200, 201))
+    return claimed
+
+
+def _register(gateways: Sequence[ApiEndpoint], app: str) -> None:
+    """Register an app that is only announced, because only registered apps can have domains."""
+    path = f"/api/v3/apps/{quote(app, safe='')}"
+    if ask_any(gateways, "GET", path)[1].status != 404:
+        return
+    announced = {app_id for app_id, _ in known.apps(gateways[0])}
+    if app not in announced:
+        raise CommandError(
+            f"there is no app {app}{known.suggestion(app, announced)}; smartgw apps set {app}"
+        )
+    answer = ask_any(gateways, "PUT", path, {}, {"If-None-Match": "*"})[1]
+    if answer.status != 412:
+        done(answer, (200, 201))
+
+
+def _wait(
+    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, found: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Wait until all domains are served. Report each new result."""
+    after = {one["domain"]: one for one in found}
+    said: dict[str, str] = {}
+    for domain, one in after.items():
+        if one["seen"] and not one["served"]:
+            # Claimed before: the record may have been set since the last look.
+            path = _path(args.app, domain)
+            _check(gateways, path)
+            after[domain] = done(ask_any(gateways, "GET", path)[1])
+    looked = time.monotonic()
+    while True:
+        for domain, one in after.items():
+            text = " ".join(_seen(one))
+            if not args.json and said.get(domain) != text and (one["served"] or one["seen"]):
+                show([f"{time.strftime('%H:%M:%S')}  {text}"])
+                said[domain] = text
+        missing = [domain for domain, one in after.items() if not one["served"]]
+        if not missing:
+            return list(after.values())
+        time.sleep(_EVERY)
+        again = time.monotonic() - looked >= _LOOK
+        if again:
+            looked = time.monotonic()
+        for domain in missing:
+            path = _path(args.app, domain)
+            if after[domain]["state"] == "proven":
+                # Another app has it: this says what stands in the way, and ends the command.
+                after[domain] = _claim(gateways, args.app, domain)
+                continue
+            if again:
+                _check(gateways, path)
+            after[domain] = done(ask_any(gateways, "GET", path)[1])
+
+
+# ---- what is shown ----
+
+
+def _records(found: Sequence[Mapping[str, Any]], *, every: bool) -> Iterator[str]:
+    """Show the records to set: all that are possible, or the simplest, to fit a terminal."""
+    for one in found:
+        possible = one["expected"]
+        if not possible:
+            continue
+        domain, zone = one["domain"], one["zone"]
+        shown = possible if every else possible[:1]
+        which = "this record" if len(shown) == 1 else "ONE of these records"
+        yield f"{domain}: set {which} in the zone {zone}"
+        yield ""
+        for record in shown:
+            yield f"  {record['text']}:"
+            if record["type"] == "file":
+                yield from _form("file", "URL", record["name"], record["value"])
+            else:
+                yield from _form(record["type"], "Name", record["host"], record["value"])
+        if possible[0]["type"] != "CNAME":
+            yield "  and this one brings its traffic here:"
+            if domain == zone:
+                yield from _form(
+                    "ALIAS, or CNAME where the form allows it", "Name", "@", one["target"]
+                )
+            else:
+                yield from _form("CNAME", "Name", domain.removesuffix(f".{zone}"), one["target"])
+        elif not every:
+            yield f"  live elsewhere, or behind a CDN? smartgw domains show {domain}"
+            yield ""
+
+
+def _form(kind: str, what: str, name: str, value: str) -> Iterator[str]:
+    yield f"    Type   {kind}"
+    yield f"    {what:<5}  {name}"
+    # Without the last dot many providers take it for a name within the zone.
+    yield f"    Value  {value}{'' if kind in ('TXT', 'file') else '.'}"
+    yield ""
+
+
+def _seen(one: Mapping[str, Any]) -> Iterator[str]:
+    domain, state = one["domain"], one["state"]
+    if one["served"] and state == "active":
+        yield f"{domain} is served by {one['app_id']}"
+    elif one["served"]:
+        yield f"{domain} is still served by {one['app_id']}, but its proof is gone: {one['hint']}"
+    elif one["seen"]:
+        yield f"{domain} is {state}: {one['hint'] or 'nothing is missing'}"
+    else:
+        yield f"{domain} is {state}, and nobody has looked yet"
+
+
+def _all(gateways: Sequence[ApiEndpoint], app: str | None) -> Iterator[dict[str, Any]]:
+    for page in pages(gateways, "/api/v3/domains", {"app_id": app} if app else None):
+        yield from page["domains"]
+
+
+def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
+    found = list(_all(gateways, args.app))
+    rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
+    nothing = "no app has a domain of its own; smartgw domains add DOMAIN --app APP"
+    lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
+    tell({"domains": found}, lines, as_json=args.json)

@@ -1,0 +1,109 @@
+"""Validates and normalises the names of custom domains (contract 7.3)."""
+
+import ipaddress
+import re
+import unicodedata
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final
+
+from smartgw.base.hostnames import HOSTNAME_BYTES, MAX_HOSTNAME, canonical_label
+from smartgw.base.reserved_names import Reserved
+
+WILDCARD: Final = "*."
+SPECIAL_USE: Final = frozenset(
+    ("local", "localhost", "internal", "onion", "alt", "invalid", "arpa")
+)
+"""Top-level names that mean nothing, or another thing, in each network (RFC 6761, RFC 6762)."""
+
+_FULL_STOPS = str.maketrans("\u3002\uff0e\uff61", "...")
+# WHATWG URL 3.5: a host whose last label is a number is an IPv4 address, or an error.
+_ENDS_IN_NUMBER = re.compile(r"(?:[^\s/:?#@\[\]%\\<>^|]*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?\Z")
+
+
+def wildcard_of(name: str) -> str:
+    """Return the wildcard domain that matches a hostname."""
+    return WILDCARD + name.partition(".")[2]
+
+
+class NameFault(StrEnum):
+    """Why a domain is refused. The first matching reason applies."""
+
+    IP_ADDRESS = "ip_address"
+    BAD_NAME = "bad_name"
+    SPECIAL_USE = "special_use"
+    SINGLE_LABEL = "single_label"
+    OWN_NAME = "own_name"
+    PUBLIC_SUFFIX = "public_suffix"
+
+
+class NameRefused(ValueError):
+    """An invalid domain. `fault` is the reason."""
+
+    def __init__(self, fault: NameFault, detail: str) -> None:
+        super().__init__(detail)
+        self.fault = fault
+
+
+def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[str], bool]) -> str:
+    """Return a domain in canonical form: A-labels, lower case, no trailing dot.
+
+    `is_public_suffix` gets a name in this form. Raises NameRefused.
+    """
+    if len(text) > MAX_HOSTNAME:
+        raise NameRefused(NameFault.BAD_NAME, f"longer than {MAX_HOSTNAME} characters")
+    if _reads_as_address(text):
+        raise NameRefused(
+            NameFault.IP_ADDRESS, f"{text!a} is an IP address, or browsers take it for one"
+        )
+    wildcard = WILDCARD if text.startswith(WILDCARD) else ""
+    name = _labels(text.removeprefix(wildcard).removesuffix("."))
+    if len(wildcard + name) > HOSTNAME_BYTES:
+        raise NameRefused(NameFault.BAD_NAME, f"longer than {HOSTNAME_BYTES} bytes as A-labels")
+    top = name.rpartition(".")[2]
+    if top in SPECIAL_USE:
+        raise NameRefused(NameFault.SPECIAL_USE, f"names in .{top} are not in the public DNS")
+    if top == name:
+        raise NameRefused(
+            NameFault.SINGLE_LABEL, f"{name} has one label; write the whole name: shop.example.com"
+        )
+    if reserved.has_hostname(name):
+        raise NameRefused(
+            NameFault.OWN_NAME, f"{name} is a name of the gateways; an app's label gives it one"
+        )
+    if is_public_suffix(name):
+        raise NameRefused(
+            NameFault.PUBLIC_SUFFIX, f"anybody can have names below {name}; give one of those"
+        )
+    return wildcard + name
+
+
+def is_wildcard(domain: str) -> bool:
+    """Return whether a domain is a wildcard."""
+    return domain.startswith(WILDCARD)
+
+
+def proven_at(domain: str) -> str:
+    """Return the name where a domain is proven. For a wildcard, this is the name below the star."""
+    return domain.removeprefix(WILDCARD)
+
+
+def _labels(name: str) -> str:
+    try:
+        return ".".join(map(canonical_label, name.split(".")))
+    except ValueError as error:
+        raise NameRefused(NameFault.BAD_NAME, str(error)) from None
+
+
+def _reads_as_address(text: str) -> bool:
+    """Return whether browsers would read a name as an IP address, possibly with full-width
+    digits.
+    """
+    host = unicodedata.normalize("NFKC", text.translate(_FULL_STOPS)).lower()
+    if _ENDS_IN_NUMBER.match(host):
+        return True
+    try:
+        ipaddress.IPv6Address(host.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,56 @@
+"""Shares the slots for domain checks and certificate orders by tenant, and then by app.
+
+A tenant may hold as many slots as are still free. So a tenant with slow servers never holds all of
+them, and five such tenants leave one of 32 slots to a sixth.
+"""
+
+from collections import Counter, OrderedDict
+
+from smartgw.base.fair_share import may_have_more
+
+
+class LookTurns:
+    """The queues of due jobs. `slots` is the maximum number of concurrent jobs.
+
+    A holder is whoever gets one share of the slots, usually a tenant.
+    """
+
+    def __init__(self, slots: int) -> None:
+        self._slots = slots
+        self._running = 0
+        self._taken = Counter[str]()
+        self._waiting: dict[str, dict[str, OrderedDict[str, None]]] = {}
+
+    def wait(self, holder: str, key: str, *, app_id: str = "", first: bool = False) -> None:
+        """Queue a job behind or before the others of its app. A queued job keeps its position."""
+        keys = self._waiting.setdefault(holder, {}).setdefault(app_id, OrderedDict())
+        keys[key] = None
+        if first:
+            keys.move_to_end(key, last=False)
+
+    def begin(self) -> tuple[str, str] | None:
+        """Return holder and key of the next job, which has a slot until `end`; None: not now."""
+        if self._running == self._slots:
+            return None
+        # Each holder that is passed over has a slot, so there are few.
+        for holder, apps in self._waiting.items():
+            if may_have_more(self._slots, self._running, self._taken[holder]):
+                app_id = next(iter(apps))
+                keys = apps.pop(app_id)
+                key, _ = keys.popitem(last=False)
+                if keys:
+                    apps[app_id] = keys
+                del self._waiting[holder]
+                if apps:
+                    self._waiting[holder] = apps
+                self._taken[holder] += 1
+                self._running += 1
+                return holder, key
+        return None
+
+    def end(self, holder: str) -> None:
+        """Release a slot."""
+        self._running -= 1
+        self._taken[holder] -= 1
+        if not self._taken[holder]:
+            del self._taken[holder]

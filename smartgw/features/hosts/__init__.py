@@ -1,0 +1,1 @@
+"""Hosts: discovery, enrollment and draining."""

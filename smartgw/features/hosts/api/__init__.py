@@ -1,0 +1,1 @@
+"""API operations for hosts and their enrollments."""

@@ -1,0 +1,181 @@
+"""The API's operation that drains this gateway, or a host of any cluster (contract 11.1)."""
+
+from typing import Final
+
+from pydantic import Field
+
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.relay import Relay
+from smartgw.control.api.resources import clash, not_stored
+from smartgw.control.api.responses import ApiError
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.api import HOST, unknown_host
+from smartgw.features.hosts.drain_records import MAX_DRAINS, HostDrain
+from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+
+CONFIRM_SECONDS: Final = 5.0
+"""How long the drain of a host waits for all gateways to apply it."""
+
+
+class DrainWrite(models.Model):
+    """The gateway or host to drain, or to use again."""
+
+    host: models.Id | None = Field(
+        default=None, examples=["shop-1"], description="A host instead of the gateway."
+    )
+    cluster: models.Id | None = Field(
+        default=None,
+        examples=[None],
+        description="The host's cluster. By default this one, else the one that has the host.",
+    )
+    undo: bool = Field(default=False, description="Back into use.")
+
+
+class Drained(models.Model):
+    """The result: `phase` of the gateway, or `drained` of the host."""
+
+    phase: str | None = Field(default=None, examples=["unready"])
+    host: str | None = Field(default=None, examples=["shop-1"])
+    cluster: str | None = Field(default=None, examples=["eu-1"])
+    drained: bool | None = Field(default=None, examples=[True])
+    shared: bool | None = Field(
+        default=None,
+        examples=[True],
+        description="False if the drain cannot be stored, so only this gateway is affected.",
+    )
+    pending: list[str] | None = Field(
+        default=None, examples=[[]], description="Gateways that have not confirmed the change yet."
+    )
+
+
+DRAIN = Operation(
+    "drain",
+    "POST",
+    "/api/v3/drain",
+    "Take this gateway, or a host, out of use and back",
+    "Safe to repeat. A restart ends the drain of a gateway. The drain of a host is stored in the "
+    "shared state, and holds on every gateway until it is undone.",
+    "gateway",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Done, or begun.", Drained),
+        ResponseSpec(404, "The host is not known.", models.Error),
+        ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
+        ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
+    ),
+    body=DrainWrite,
+)
+
+
+class DrainApi:
+    """The operation is in `bounds`."""
+
+    def __init__(self, gateway: GatewayView, relay: Relay, audit: Audit) -> None:
+        self._gateway = gateway
+        self._relay = relay
+        self._audit = audit
+        self.bounds: tuple[Bound, ...] = ((DRAIN, self._drain),)
+
+    async def _drain(self, call: Call) -> Reply:
+        asked: DrainWrite = call.body
+        if asked.host is not None:
+            drain = await self._locate(asked.host, asked.cluster, undo=asked.undo)
+            return await self._drain_host(call, drain, undo=asked.undo)
+        if asked.cluster is not None:
+            raise ApiError(400, "bad_parameter", "cluster: needs a host", pointer="/cluster")
+        leaving = self._gateway.leaving
+        before = {"phase": leaving.phase.value}
+        if not asked.undo:
+            await leaving.begin()
+        elif not await leaving.undo():
+            raise ApiError(409, "ending", "the gateway is ending, which cannot be undone")
+        done = {"phase": leaving.phase.value}
+        action = "drain.undo" if asked.undo else "drain"
+        await self._audit.note(call.service, call.request_id, action, {}, before, done)
+        return Reply(done)
+
+    async def _drain_host(self, call: Call, drain: HostDrain, *, undo: bool) -> Reply:
+        host = self._gateway.host(drain.host_id) if self._is_local(drain) else None
+        before = None if host is None else {"state": str(host.state)}
+        shared = await self._apply(drain, undo=undo)
+        done = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
+        action = "drain.undo" if undo else "drain"
+        subject = {"host_id": drain.host_id}
+        await self._audit.note(call.service, call.request_id, action, subject, before, done)
+        pending = await self._unconfirmed(drain) if shared else []
+        return Reply({**done, "shared": shared, "pending": pending})
+
+    @property
+    def _cluster(self) -> str:
+        return self._relay.own_name.partition("/")[0]
+
+    def _is_local(self, drain: HostDrain) -> bool:
+        return drain.cluster == self._cluster
+
+    async def _locate(self, host_id: str, cluster: str | None, *, undo: bool) -> HostDrain:
+        """Find the cluster of a host, by default this one if it has the host. Raises ApiError."""
+        durable = self._gateway.durable
+        drains = [] if durable is None else durable.desired.drains()
+        # A drain can be undone even when its host is gone.
+        clusters = {one.cluster for one in drains if undo and one.host_id == host_id}
+        if self._gateway.host(host_id) is not None:
+            clusters.add(self._cluster)
+        if (cluster or self._cluster) in clusters:
+            return HostDrain(cluster or self._cluster, host_id)
+        if cluster is not None or not clusters:
+            answers = await self._relay.survey(HOST, {"host_id": host_id})
+            clusters = {name.partition("/")[0] for name, host in answers.items() if host}
+        if cluster is not None:
+            clusters &= {cluster}
+        if not clusters:
+            raise unknown_host(host_id)
+        if len(clusters) > 1:
+            names = ", ".join(sorted(clusters))
+            message = f"several clusters have a host {host_id} ({names}); choose one with --cluster"
+            raise ApiError(409, "ambiguous_host", message, pointer="/cluster")
+        return HostDrain(clusters.pop(), host_id)
+
+    async def _apply(self, drain: HostDrain, *, undo: bool) -> bool:
+        """Store a drain or remove it. Return False if it applies to this gateway only."""
+        durable = self._gateway.durable
+        shared = False
+        if durable is not None:
+            try:
+                await _store(durable, drain, undo=undo)
+                shared = True
+            except StateUnavailable as error:
+                # An operator must be able to take a bad host out during a NATS outage, too.
+                if not self._is_local(drain) or durable.desired.record(drain.key) is not None:
+                    raise not_stored(error) from None
+            except ChangeRefused as refused:
+                # The same holds during an upgrade, and while the bucket is lost.
+                is_temporary = refused.reason in ("older_gateway", "bucket_lost")
+                if not (is_temporary and self._is_local(drain)):
+                    raise
+        if self._is_local(drain) and (undo or not shared):
+            await self._gateway.drain_host(drain.host_id, undo=undo)
+        return shared
+
+    async def _unconfirmed(self, drain: HostDrain) -> list[str]:
+        """Wait for the gateways, and return those of the host's cluster that have not confirmed."""
+        durable = self._gateway.durable
+        assert durable is not None
+        watch = self._gateway.watch
+        answers = await watch.answers(durable.desired.generation, CONFIRM_SECONDS)
+        remote = {one.report.name for one in watch.presence() if one.report.tenants}
+        waiting = {*answers.silent, *answers.refused} - remote
+        return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))
+
+
+async def _store(durable: DurableState, drain: HostDrain, *, undo: bool) -> None:
+    """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
+    desired = durable.desired
+    if not undo and drain.key not in desired.records and len(desired.drains()) >= MAX_DRAINS:
+        message = f"{MAX_DRAINS:,} hosts are drained already; undo the drains of removed hosts"
+        raise ApiError(409, "too_many_records", message)
+    try:
+        await (durable.delete(drain.key) if undo else durable.write(drain))
+    except Conflict:
+        raise clash() from None

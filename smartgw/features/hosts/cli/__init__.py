@@ -1,0 +1,1 @@
+"""Commands for hosts and their enrollments."""

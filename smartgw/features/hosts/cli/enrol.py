@@ -1,0 +1,292 @@
+"""`smartgw enrol`: enrols and removes hosts (contract 12.4, 1.4)."""
+
+import argparse
+import secrets
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
+
+from smartgw.cli import names as known
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    ask,
+    ask_any,
+    done,
+    endpoints,
+    listed,
+    name_absent,
+    owner_of,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import complain, listing, tell
+from smartgw.cli.parser import address, argument, between, checked
+from smartgw.cli.suggest import did_you_mean
+from smartgw.commands.host import join
+from smartgw.commands.keygen import check_cluster, check_host
+from smartgw.features.hosts.token_records import MAX_USES
+from smartgw.features.hosts.tokens import SECRET_BYTES, JoinString, digest_of, token_text
+from smartgw_hosts.keyfile import KeyFileError, load
+from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
+from smartgw_hosts.protocol.identity import PublicKey
+
+NEW = "\0"
+"""The value of `--token` without a value, which no token has."""
+TOKEN_SECONDS = 86_400
+MAX_OWNERS_ASKED = 10
+
+HELP = "trust hosts: list enrolments, enrol a host, or end that"
+EXAMPLES = f"""\
+Without HOST, this lists enrollments, tokens and the hosts that joined with them. Entries of
+enrollment files are trusted too, but are not listed.
+Changes apply within two seconds. A host that is removed loses its traffic and its connections.
+
+{WHERE}
+examples:
+  smartgw keygen shop-1.seed                         on the host; prints the public key
+  smartgw enrol shop-1 --key ed25519:... --app shop --app 'shop-*'
+  smartgw enrol
+  smartgw enrol shop-1 --remove
+  smartgw enrol --token --app shop          prints a command that is a whole host elsewhere
+  smartgw enrol join-4f1c9a0b2d3e --token --remove
+"""
+
+
+ARGUMENTS = (
+    argument("host", metavar="HOST", nargs="?", type=checked(check_host), help="the host's id"),
+    argument(
+        "--key",
+        metavar="KEY",
+        help="its public key, as keygen prints it, or the file that keygen made",
+    ),
+    argument(
+        "--app",
+        metavar="APP",
+        action="append",
+        dest="apps",
+        help="an app id or pattern that it may serve; may be given again",
+    ),
+    argument(
+        "--expires", metavar="TIME", help="when it ends: 2027-01-31T12:00:00Z (default: never)"
+    ),
+    argument(
+        "--cluster",
+        metavar="ID",
+        type=checked(check_cluster),
+        help="the host's cluster (default: the gateway's)",
+    ),
+    argument("--remove", action="store_true", help="trust it no more, or take the token back"),
+    argument(
+        "--uses", metavar="N", type=between(1, MAX_USES), help="hosts of a new token (default: 1)"
+    ),
+    argument("--prefix", metavar="TEXT", help="beginning of the ids of a token's hosts"),
+    argument(
+        "--ephemeral",
+        action="store_true",
+        help="the enrolment of each host of a new token ends 5 minutes after its last tunnel",
+    ),
+    argument(
+        "--url",
+        metavar="URL",
+        type=checked(lambda text: str(address(text))),
+        help="where a token's hosts dial the gateway (default: as its settings say)",
+    ),
+    argument(
+        "--token",
+        metavar="TOKEN",
+        nargs="?",
+        const=NEW,
+        help="without a value: make a token that enrols hosts; else the token of a service",
+    ),
+    *(one for one in GATEWAY if one[0] != ("--token",)),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.token == NEW:
+        args.token = None
+        return _token(args)
+    if args.host is None and (args.key or args.apps or args.remove or args.expires):
+        args.usage_error("name the HOST")
+    if args.host is not None and not args.remove and not (args.key and args.apps):
+        args.usage_error("a host is enrolled with --key and --app; --remove ends it")
+    gateways = endpoints(args, exact=args.host is not None and not args.cluster)
+    if args.host is None:
+        wanted = {"cluster": args.cluster} if args.cluster else None
+        found = listed(gateways, "/api/v3/enrolments", "enrolments", wanted)
+        tokens = listed(gateways, "/api/v3/enrolment-tokens", "tokens")["tokens"]
+        found["tokens"] = [token for token in tokens if args.cluster in (None, token["cluster"])]
+        tell(found, _tables(found["enrolments"], found["tokens"]), as_json=args.json)
+        return name_absent("enrol", gateways)
+    cluster = args.cluster or _own_cluster(gateways)
+    path = f"/api/v3/enrolments/{cluster}/{args.host}"
+    if args.remove:
+        known.found(gateways, args.host, ask_any(gateways, "DELETE", path)[1], (204,))
+        said = {"removed": args.host, "cluster": cluster}
+        text = f"host {args.host} of {cluster} is trusted no more"
+    else:
+        wanted = {"key": _public(args.key), "apps": args.apps, "expires": args.expires}
+        gateway, answer = ask_any(gateways, "PUT", path, wanted)
+        said = done(answer, (200, 201))
+        text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
+        _doubt(gateway, cluster, said["apps"])
+    tell(said, [text], as_json=args.json)
+    return 0
+
+
+def _token(args: argparse.Namespace) -> int:
+    """Make a token and print its join string, or take a token back."""
+    gateways = endpoints(args, exact=not args.cluster)
+    cluster = args.cluster or _own_cluster(gateways)
+    path = f"/api/v3/enrolment-tokens/{cluster}/"
+    if args.remove:
+        if args.host is None:
+            args.usage_error("name the token to take back: smartgw enrol ID --token --remove")
+        done(ask_any(gateways, "DELETE", path + args.host)[1], (204,))
+        text = f"token {args.host} of {cluster} is taken back, with the hosts that it enrolled"
+        tell({"removed": args.host, "cluster": cluster}, [text], as_json=args.json)
+        return 0
+    if args.host is not None or args.key or not args.apps:
+        args.usage_error("a token is made with --token --app APP; its hosts name themselves")
+    token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
+    text = token_text(token_id, secret)
+    tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + TOKEN_SECONDS))
+    wanted = {
+        "digest": digest_of(text.partition(".")[2]),
+        "apps": args.apps,
+        "uses": args.uses or 1,
+        "expires": args.expires or tomorrow,
+        "prefix": args.prefix or "",
+        "ephemeral": args.ephemeral,
+    }
+    gateway, answer = ask_any(gateways, "PUT", path + token_id, wanted)
+    said = done(answer, (201,))
+    url = args.url or said["url"]
+    if url is None:
+        ask(gateway, "DELETE", path + token_id)
+        raise CommandError(
+            f'{gateway.address} does not know how hosts reach cluster "{cluster}". Run this '
+            "command against a gateway of that cluster with --endpoint, or pass that gateway's "
+            "public HTTPS address with --url."
+        )
+    if not args.url and is_local_only(url):
+        complain(
+            "smartgw enrol",
+            f"this join string points to {url}, so it works only on the gateway's own machine. "
+            "For other machines, set listen.https and hostnames, or listen.links and "
+            "tunnels.names (see docs/tunnels.md).",
+        )
+    _doubt(gateway, cluster, args.apps)
+    join.register_in_demo(args.dir, gateway, args.apps)
+    pin = None if said["pin"] is None else PublicKey.parse(said["pin"])
+    joining = JoinString(
+        url=url,
+        pin=pin,
+        token=text,
+        apps=tuple(args.apps),
+        prefix=args.prefix or "",
+        cluster=cluster,
+        other_pins=tuple(map(PublicKey.parse, said.get("other_pins", ()))),
+    )
+    lines = [
+        # A line that is too long is wrapped at blanks, and there a shell would end the command.
+        "smartgw host --to http://127.0.0.1:3000 \\",
+        f"--join={joining.encode()}",
+        "",
+        "Run this on the host, with the address of its app. It is shown once.",
+        f"It is good until {said['expires']}.",
+    ]
+    tell({**said, "join": joining.encode()}, lines, as_json=args.json)
+    return 0
+
+
+def is_local_only(url: str) -> bool:
+    """Return whether a gateway's tunnel URL lacks TLS or is only a wildcard bind address."""
+    parts = urlsplit(url)
+    return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
+
+
+def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
+    """Warn if a host may get no requests.
+
+    That is no error: a cluster may be yet to come, and a host may stand in for the owner's.
+    """
+    with suppress(CommandError):  # without a directory there is one cluster
+        directory = done(ask(gateway, "GET", CLUSTERS))
+        ids = [each["id"] for each in directory["clusters"]]
+        if cluster not in ids:
+            meant = did_you_mean(cluster, ids)
+            complain("smartgw enrol", f"the directory has no cluster {cluster}{meant}")
+        elif directory["affinity"]:
+            for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
+                if (owner := owner_of(gateway, app)) not in (None, cluster):
+                    complain(
+                        "smartgw enrol",
+                        f"{owner} owns {app}, so a host of {cluster} only stands in for reads; "
+                        f"writes need a host with --cluster {owner}",
+                    )
+
+
+def _own_cluster(gateways: Sequence[ApiEndpoint]) -> str:
+    status = done(ask_any(gateways, "GET", "/api/v3/status")[1])
+    return str(status["gateway"]["cluster"])
+
+
+def _tables(
+    enrolments: Sequence[Mapping[str, Any]], tokens: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
+    if enrolments or not tokens:
+        yield from _table(enrolments)
+    if not tokens:
+        return
+    if enrolments:
+        yield ""
+    rows = [
+        (
+            token["token_id"],
+            token["cluster"],
+            _app_list(token["apps"]),
+            f"{len(token['hosts'])}/{token['uses']}",
+            token["expires"],
+        )
+        for token in tokens
+    ]
+    yield from listing(("TOKEN", "CLUSTER", "APPS", "USED", "EXPIRES"), rows, "")
+    joined = [
+        (host_id, token["cluster"], token["token_id"])
+        for token in tokens
+        for host_id in token["hosts"]
+    ]
+    if joined:
+        yield ""
+        yield from listing(("JOINED HOST", "CLUSTER", "TOKEN"), joined, "")
+
+
+def _app_list(apps: Sequence[str]) -> str:
+    return ", ".join(apps[:4]) + (", ..." if len(apps) > 4 else "")
+
+
+def _table(enrolments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    rows = []
+    for each in enrolments:
+        apps = _app_list(each["apps"])
+        rows.append(
+            (each["host_id"], each["cluster"], apps, each["key_id"], each["expires"] or "never")
+        )
+    nothing = "no host is enrolled by the API; smartgw enrol HOST --key KEY --app APP"
+    return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, nothing)
+
+
+def _public(key: str) -> str:
+    """Return the public key for a key file, or the given key itself, which the API checks."""
+    if key.startswith("ed25519:"):
+        return key
+    try:
+        return load(key).public_key.text
+    except KeyFileError as error:
+        raise CommandError(
+            f"--key is neither a public key (ed25519:...) nor its file: {error}"
+        ) from None

@@ -1,0 +1,116 @@
+"""`smartgw hosts`: shows the hosts, their states and reasons (contract 12.4, 1.5)."""
+
+import argparse
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from smartgw.cli import installation
+from smartgw.cli import names as known
+from smartgw.cli.client import (
+    GATEWAY,
+    WHERE,
+    ApiEndpoint,
+    ask,
+    ask_each,
+    done,
+    endpoints,
+    name_silent,
+    pages,
+)
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, duration, show
+from smartgw.cli.parser import argument
+from smartgw.cli.traffic import wrong_requests, wrong_table
+from smartgw.commands.status import hosts_table
+from smartgw_hosts.registry.records import HostState
+
+HELP = "show the hosts, their states and why"
+EXAMPLES = f"""\
+Shows the hosts of all clusters, as one gateway of each cluster sees them. With HOST, shows all
+details of that host.
+
+{WHERE}
+examples:
+  smartgw hosts
+  smartgw hosts --state unhealthy
+  smartgw hosts shop-1
+  smartgw hosts --json
+"""
+
+
+ARGUMENTS = (
+    argument("host", metavar="HOST", nargs="?", help="one host's id"),
+    argument(
+        "--state",
+        metavar="STATE",
+        choices=[str(state) for state in HostState],
+        help=f"only hosts in this state: {', '.join(HostState)}",
+    ),
+    *GATEWAY,
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways, missing = installation.everywhere(endpoints(args))
+    found = ask_each(gateways, lambda gateway: {"hosts": _of(gateway, args)})
+    told = [gateway for gateway in found if "error" not in gateway]
+    if args.json:
+        print(json.dumps({"gateways": found}))
+    else:
+        separator: list[str] = []
+        for endpoint, gateway in zip(gateways, found, strict=True):
+            if "error" in gateway:
+                continue
+            if len(found) > 1 and (gateway["hosts"] or args.host is None):
+                show([*separator, endpoint.name or endpoint.address])
+                separator = [""]
+            show(_lines(gateway["hosts"], args))
+    installation.warn_of_missing("hosts", missing)
+    code = name_silent("hosts", found)
+    if args.host is None or not told or any(gateway["hosts"] for gateway in told):
+        return code
+    if code or missing:
+        # It may well be one of those that do not answer.
+        raise CommandError(f"no host {args.host} is known to the gateways that answer")
+    names = (name for gateway in gateways for name in known.names([gateway], "unknown_host"))
+    raise CommandError(f"no host {args.host} is known{known.suggestion(args.host, names)}")
+
+
+def _of(gateway: ApiEndpoint, args: argparse.Namespace) -> list[dict[str, Any]]:
+    """Return the requested hosts of a gateway."""
+    if args.host is not None:
+        answer = ask(gateway, "GET", f"/api/v3/hosts/{quote(args.host, safe='')}")
+        if answer.status == 404:
+            return []
+        found = [{**done(answer), "wrong": wrong_requests(gateway, host=args.host)}]
+    else:
+        found = [host for page in pages([gateway], "/api/v3/hosts") for host in page["hosts"]]
+    return [host for host in found if args.state in (None, host["state"])]
+
+
+def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iterator[str]:
+    if args.host is None:
+        if args.state is not None and not hosts:
+            yield f"no host is {args.state}"
+        else:
+            yield from hosts_table(hosts, len(hosts))
+        return
+    for host in hosts:
+        for name, value in host.items():
+            if name == "wrong":
+                yield from wrong_table(value)
+                continue
+            if name == "tunnels":
+                value = "; ".join(_tunnel(one) for one in value)
+            if name == "refused_apps":
+                value = [f"{app['app_id']}: {app['reason']}" for app in value]
+            text = ", ".join(value) if isinstance(value, list) else value
+            yield from beside(f"{name:<16} ", "-" if text in (None, "") else str(text))
+
+
+def _tunnel(tunnel: Mapping[str, Any]) -> str:
+    far = tunnel["round_trip"]
+    how_far = "" if far is None else f", {far * 1000:.1f} ms away"
+    return f"{tunnel['place']} for {duration(tunnel['seconds'])}{how_far}"

@@ -1,0 +1,110 @@
+"""All hosts of a gateway as one table: those that announce themselves, and those that dial it."""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from smartgw.base.identity import shown
+from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.tunnels.dialled import TunnelledHosts
+from smartgw.routing.table import HostUpdate
+from smartgw.routing.tunnels import TUNNEL
+from smartgw_hosts.registry.discovery import Discovery
+from smartgw_hosts.registry.records import HostRecord, HostState
+
+
+class KnownHosts:
+    """Passes changed hosts to `route`: their records, their updates, and the removed ids.
+
+    `update` returns the update of a host for the routing table.
+
+    Attributes:
+        drained: the ids of the hosts that an operator has drained.
+        discovery: None before the start.
+    """
+
+    def __init__(
+        self,
+        state: DiscoveryState,
+        dialled: TunnelledHosts,
+        update: Callable[[HostRecord], HostUpdate],
+        route: Callable[[Sequence[HostRecord], Sequence[HostUpdate], Sequence[str]], None],
+    ) -> None:
+        self.drained: set[str] = set()
+        self._shared_drains: set[str] = set()
+        self.discovery: Discovery | None = None
+        self._state, self._pool, self._dialled = state, state.pool, dialled
+        self._update, self._route = update, route
+
+    def all(self) -> Sequence[HostRecord]:
+        """Return all hosts with their states, including drained ones."""
+        records = self._pool.records()
+        if dialled := self._dialled.records():
+            ids = {one.host_id for one in dialled}
+            records = [*[one for one in records if one.host_id not in ids], *dialled]
+        return self._shown(records)
+
+    def find(self, host_id: str) -> HostRecord | None:
+        """Return a host, or None if it is unknown."""
+        record = self._dialled.record(host_id) or self._pool.record(host_id)
+        found = self._shown([] if record is None else [record])
+        return next((one for one in found if one.host_id == host_id), None)
+
+    def routed(self) -> list[str]:
+        """Return the ids of the announced hosts that are healthy."""
+        return [one.host_id for one in self._pool.records() if one.state is HostState.HEALTHY]
+
+    def suspect(self, host_id: str) -> None:
+        """Have a host verified again, because a request to it has failed."""
+        if self.discovery is not None:
+            self.discovery.suspect(host_id)
+
+    def drain(self, host_id: str, *, undo: bool) -> bool:
+        """Drain a host on this gateway only, or undo that. Return False if it is unknown."""
+        if (self._dialled.record(host_id) or self._pool.record(host_id)) is None:
+            return False
+        (self.drained.discard if undo else self.drained.add)(host_id)
+        self._reroute(host_id)
+        return True
+
+    def follow_drains(self, host_ids: set[str]) -> None:
+        """Apply the drains of the shared state, which also hold for hosts that join later."""
+        before = self._shared_drains
+        self._shared_drains = host_ids
+        self.drained -= before - host_ids
+        self.drained |= host_ids - before
+        for host_id in before ^ host_ids:
+            self._reroute(host_id)
+
+    def _reroute(self, host_id: str) -> None:
+        if (record := self._dialled.record(host_id)) is not None:
+            self.dialled([record], [])
+        elif (record := self._pool.record(host_id)) is not None:
+            self.announced([record], [])
+
+    def _forget_drains(self, removed: Sequence[str]) -> None:
+        self.drained.difference_update(one for one in removed if one not in self._shared_drains)
+
+    def announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+        """Apply changed and removed hosts of the bus."""
+        if len(dialled := self._dialled):
+            # An id joins in one way. What has dialled is told apart.
+            updates = [one for one in updates if dialled.yields(one)]
+            removed = [host_id for host_id in removed if host_id not in dialled]
+        self._route(updates, [*map(self._update, updates)], removed)
+        self._forget_drains(removed)
+        self._state.changed(updates)
+
+    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+        """Apply changed and removed hosts that have dialled this gateway."""
+        # What they call their address is that of a gateway.
+        told = [replace(self._update(one), address=TUNNEL, resolved=()) for one in updates]
+        self._route([replace(one, address="") for one in updates], told, removed)
+        self._forget_drains(removed)
+        if announced := [one for one in map(self._pool.record, removed) if one is not None]:
+            self.announced(announced, [])
+
+    def _shown(self, records: list[HostRecord]) -> list[HostRecord]:
+        if self.discovery is not None:
+            records = self.discovery.wrong_clocks.shown(records, time.monotonic())
+        return [shown(record, self.drained) for record in records] if self.drained else records

@@ -1,0 +1,413 @@
+"""The API's operations on API keys (contract 14.5).
+
+The text of a key stands in the response that makes it, and nowhere else.
+"""
+
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from operator import itemgetter
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import (
+    Id,
+    Model,
+    Page,
+    StoredObject,
+    StoredPage,
+    Time,
+    judged,
+    unix_of,
+)
+from smartgw.control.api.models import AppPattern, Error
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
+from smartgw.control.api.responses import ApiError, parameter, rfc3339
+from smartgw.control.api.rights import tenant_named, unknown
+from smartgw.features.apps.terms import Units
+from smartgw.features.keys.records import (
+    KEYS,
+    MAX_APPS,
+    MAX_GROUPS,
+    MAX_SCOPES,
+    check_key_id,
+    key_key,
+)
+from smartgw.proxy.auth.api_keys import (
+    ALPHABET,
+    DEFAULT_TENANT,
+    ID_ALPHABET,
+    ApiKey,
+    digest_of,
+    make_text,
+)
+from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
+from smartgw.routing.access_policy import UnitBudgets
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.kinds import Record, RecordKind, check_label_key, check_label_value
+from smartgw_hosts.protocol.enrolment import check_patterns
+
+OVERLAP_SECONDS: Final = 86_400
+MAX_OVERLAP: Final = 30 * 86_400
+LISTED_SECONDS: Final = 30 * 86_400.0
+"""Time for which a revoked key is listed. Its record is deleted by a later change."""
+_AT_ONCE: Final = 20
+_SCAN_SECONDS: Final = 600.0
+"""The interval between searches for old revoked keys, each of which reads all records."""
+_LAST_MOMENT: Final = 253_402_300_799.0
+
+_Patterns = Annotated[list[AppPattern], judged(lambda some: check_patterns(tuple(some)))]
+_Scope = Annotated[str, Field(max_length=MAX_SCOPE), judged(read_scope)]
+_KeyId = Annotated[str, Field(examples=["k3v9x0q2m7ab"])]
+
+
+class KeyBudget(Model):
+    """Budgets of a key at each app, which replace those of the app for each caller."""
+
+    caller: Units | None = Field(default=None, description="Units that refill in 60 s.")
+    day: Units | None = Field(default=None, description="Units in a day (UTC).")
+
+
+class KeyWrite(Model):
+    """What an API key opens."""
+
+    apps: _Patterns = Field(
+        min_length=1,
+        max_length=MAX_APPS,
+        examples=[["chat", "team-*"]],
+        description="Apps that it opens; `*` stands for any characters.",
+    )
+    scopes: list[_Scope] = Field(
+        default=["* /*"],
+        min_length=1,
+        max_length=MAX_SCOPES,
+        examples=[["GET,POST /v1/*"]],
+        description="Methods and paths that it may use; `/x/*` is all below `/x/`.",
+    )
+    models: _Patterns = Field(
+        default=["*"],
+        max_length=MAX_APPS,
+        examples=[["small-*"]],
+        description="Models that it may ask for.",
+    )
+    groups: list[Annotated[str, Field(min_length=1, max_length=256)]] = Field(
+        default=[],
+        max_length=MAX_GROUPS,
+        examples=[["staff"]],
+        description="Groups, which the plugin `consumers` asks for.",
+    )
+    budget: KeyBudget | None = Field(default=None, examples=[{"caller": 1000}])
+    expires: Annotated[str, Field(max_length=40), judged(unix_of)] | None = Field(
+        default=None,
+        examples=["2027-01-31T12:00:00Z"],
+        json_schema_extra={"format": "date-time"},
+        description="When it ends, with an offset; null for never.",
+    )
+    labels: dict[
+        Annotated[str, judged(check_label_key)],
+        Annotated[str, Field(max_length=256), judged(check_label_value)],
+    ] = Field(default={}, max_length=64, examples=[{"team": "blue"}])
+    tenant: Id = Field(
+        default=DEFAULT_TENANT, description="It opens apps of this tenant only.", examples=["acme"]
+    )
+
+
+class KeyResource(StoredObject):
+    """An API key, as in force at this gateway."""
+
+    id: _KeyId
+    apps: list[str]
+    scopes: list[str]
+    models: list[str]
+    groups: list[str]
+    budget: KeyBudget | None
+    expires: Time | None
+    labels: dict[str, str]
+    tenant: str
+    rotating_until: Time | None = Field(description="Until then the text before counts, too.")
+    revoked_at: Time | None
+
+
+class KeyMade(KeyResource):
+    """An API key with its text."""
+
+    key: str = Field(
+        examples=["sgw_k3v9x0q2m7ab_0123456789ABCDEFGHIJabcdefghijXY0lGnDp"],
+        description="Keep it: nobody can read it again.",
+    )
+
+
+class KeyList(StoredPage):
+    """A page of API keys."""
+
+    keys: list[KeyResource]
+
+
+class RotationForm(Model):
+    """How a key gets another text."""
+
+    overlap: int = Field(
+        default=OVERLAP_SECONDS,
+        ge=0,
+        le=MAX_OVERLAP,
+        description="Seconds for which the present text still counts.",
+    )
+
+
+_AWAY = ResponseSpec(503, "The state is not known, or the change cannot be stored now.", Error)
+_CLASH = ResponseSpec(409, "It is revoked, or others changed it at once.", Error)
+
+LIST_KEYS = Operation(
+    "list_keys",
+    "GET",
+    "/api/v3/keys",
+    "API keys",
+    "Without their texts. Revoked ones are listed for 30 days.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of keys.", KeyList), _AWAY),
+    query=Page,
+    about=About.TENANTS,
+)
+CREATE_KEY = Operation(
+    "create_key",
+    "POST",
+    "/api/v3/keys",
+    "Make an API key",
+    "In force at every gateway within two seconds. Its text is in this answer and never again.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(201, "The key, with its text.", KeyMade), _CLASH, _AWAY),
+    body=KeyWrite,
+    about=About.TENANTS,
+)
+READ_KEY = Operation(
+    "read_key",
+    "GET",
+    "/api/v3/keys/{key_id}",
+    "One API key",
+    "Without its text.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(200, "The key.", KeyResource), _AWAY),
+    versioned=True,
+    about=About.TENANTS,
+)
+PUT_KEY = Operation(
+    "put_key",
+    "PUT",
+    "/api/v3/keys/{key_id}",
+    "Change what an API key opens",
+    "The whole is replaced, but its text stays. Safe to repeat.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(200, "The key.", KeyResource), _CLASH, _AWAY),
+    body=KeyWrite,
+    versioned=True,
+    about=About.TENANTS,
+)
+ROTATE_KEY = Operation(
+    "rotate_key",
+    "POST",
+    "/api/v3/keys/{key_id}/rotate",
+    "Give an API key another text",
+    "The text before counts for some time more, so that callers can change it one by one.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(200, "The key, with its new text.", KeyMade), _CLASH, _AWAY),
+    body=RotationForm,
+    versioned=True,
+    about=About.TENANTS,
+)
+REVOKE_KEY = Operation(
+    "revoke_key",
+    "DELETE",
+    "/api/v3/keys/{key_id}",
+    "Revoke an API key",
+    "Refused at every gateway within two seconds, and its WebSockets are closed.",
+    "keys",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is revoked."), _CLASH, _AWAY),
+    versioned=True,
+    about=About.TENANTS,
+)
+
+
+class KeysApi:
+    """The operations are in `bounds`. `durable` returns the store, or None without one."""
+
+    def __init__(self, durable: DurableSource, audit: Audit) -> None:
+        self._durable = durable
+        self._next_scan = 0.0
+        self._keys = Records(durable, audit, RecordKind.KEYS, "key", _key_json)
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_KEYS, self._list),
+            (CREATE_KEY, self._create),
+            (READ_KEY, self._read),
+            (PUT_KEY, self._put),
+            (ROTATE_KEY, self._rotate),
+            (REVOKE_KEY, self._revoke),
+        )
+
+    async def _list(self, call: Call) -> Reply:
+        oldest = time.time() - LISTED_SECONDS
+        return await self._keys.page(call, "keys", lambda record: not _is_over(record, oldest))
+
+    async def _read(self, call: Call) -> Reply:
+        key_id = _key_id(call)
+        return self._keys.read(call, key_key(key_id), key_id)
+
+    async def _create(self, call: Call) -> Reply:
+        key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
+        text = _new_text(key_id)
+        key = _written(ApiKey(key_id, digest_of(text), ()), call)
+        # First, because keys that were revoked long ago count toward the quota until they are gone.
+        call.need()
+        await self._forget()
+        reply = await self._keys.put(call, key, {"key_id": key_id})
+        return _with_text(reply, text)
+
+    async def _put(self, call: Call) -> Reply:
+        return await self._change(call, lambda key: _written(key, call))
+
+    async def _rotate(self, call: Call) -> Reply:
+        wanted: RotationForm = call.body
+        text = _new_text(_key_id(call))
+        until = time.time() + wanted.overlap
+
+        def rotated(key: ApiKey) -> ApiKey:
+            return replace(key, digest=digest_of(text), before=(key.digest, until))
+
+        return _with_text(await self._change(call, rotated), text)
+
+    async def _revoke(self, call: Call) -> Reply:
+        now = time.time()
+
+        def revoked(record: Record | None) -> Record:
+            key = _found(call, record)
+            return key if key.revoked is not None else replace(key, revoked=now)
+
+        key_id = _key_id(call)
+        await self._keys.change(call, key_key(key_id), revoked, {"key_id": key_id}, "revoke")
+        await self._forget()
+        return Reply(None, 204)
+
+    async def _change(self, call: Call, make: Callable[[ApiKey], ApiKey]) -> Reply:
+        key_id = _key_id(call)
+
+        def changed(record: Record | None) -> Record:
+            key = _found(call, record)
+            if key.revoked is not None:
+                message = f"key {key_id} is revoked; make another one"
+                raise ApiError(409, "conflict", message)
+            return make(key)
+
+        return await self._keys.change(call, key_key(key_id), changed, {"key_id": key_id})
+
+    async def _forget(self) -> None:
+        """Delete some records of keys that were revoked long ago."""
+        durable = self._durable()
+        if durable is None or time.monotonic() < self._next_scan:
+            return
+        self._next_scan = time.monotonic() + _SCAN_SECONDS
+        oldest = time.time() - LISTED_SECONDS
+        prefix = f"{KEYS}."
+
+        def wanted(pair: tuple[str, Any]) -> bool:
+            key, stored = pair
+            return (
+                key.startswith(prefix)
+                and isinstance(stored, Stored)
+                and _is_over(stored.record, oldest)
+            )
+
+        records = durable.desired.records.items()
+        batch, found, _ = await first_rows(records, itemgetter(0), _AT_ONCE, wanted)
+        for key, stored in batch:
+            try:
+                await durable.delete(key, stored.revision)
+            except (Conflict, StateUnavailable):
+                return
+        if found > len(batch):
+            self._next_scan = 0.0  # the next write deletes more
+
+
+def _is_over(record: Record, oldest: float) -> bool:
+    return isinstance(record, ApiKey) and record.revoked is not None and record.revoked < oldest
+
+
+def _key_id(call: Call) -> str:
+    return parameter(check_key_id, call.path["key_id"], "key_id")
+
+
+def _found(call: Call, record: Record | None) -> ApiKey:
+    if not isinstance(record, ApiKey):
+        raise unknown("key", _key_id(call))
+    return record
+
+
+def _new_text(key_id: str) -> str:
+    return make_text(key_id, "".join(secrets.choice(ALPHABET) for _ in range(32)))
+
+
+def _with_text(reply: Reply, text: str) -> Reply:
+    return replace(
+        reply,
+        body={**reply.body, "key": text},
+        fields={**reply.fields, "Cache-Control": "no-store"},
+    )
+
+
+def _written(key: ApiKey, call: Call) -> ApiKey:
+    wanted: KeyWrite = call.body
+    named = wanted.tenant if "tenant" in wanted.model_fields_set else None
+    budget = wanted.budget
+    return replace(
+        key,
+        apps=tuple(wanted.apps),
+        scopes=tuple(wanted.scopes),
+        models=tuple(wanted.models),
+        groups=tuple(wanted.groups),
+        budget=None if budget is None else UnitBudgets(None, budget.caller, budget.day),
+        expires=None if wanted.expires is None else unix_of(wanted.expires),
+        labels=tuple(sorted(wanted.labels.items())),
+        tenant=tenant_named(call.service.rights, named) or DEFAULT_TENANT,
+    )
+
+
+def _key_json(desired: Desired, stored: Stored) -> dict[str, Any]:
+    key = stored.record
+    assert isinstance(key, ApiKey)
+    budget = key.budget
+    return {
+        "id": key.key_id,
+        "apps": list(key.apps),
+        "scopes": list(key.scopes),
+        "models": list(key.models),
+        "groups": list(key.groups),
+        "budget": None if budget is None else {"caller": budget.caller, "day": budget.day},
+        "expires": _moment(key.expires),
+        "labels": dict(key.labels),
+        "tenant": key.tenant,
+        "rotating_until": _moment(None if key.before is None else key.before[1]),
+        "revoked_at": _moment(key.revoked),
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }
+
+
+def _moment(seconds: float | None) -> str | None:
+    return None if seconds is None else rfc3339(min(max(seconds, 0.0), _LAST_MOMENT))

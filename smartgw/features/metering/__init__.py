@@ -1,0 +1,1 @@
+"""Model routing, token budgets and usage reports."""

@@ -1,0 +1,238 @@
+"""The API's operation `usage`: what callers have used, day by day (contract 14.22)."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
+from datetime import date, timedelta
+from typing import Annotated, Any, Final, Literal, TypeVar
+
+from aiohttp import web
+from pydantic import AfterValidator, Field, create_model
+
+from smartgw.control.api import models
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.responses import ApiError
+from smartgw.features.metering.ledger import KEPT_DAYS, UsageLedger, UsageUnavailable, today
+from smartgw.features.metering.report import UsageReport, amounts, csv_line, json_row, read_group_by
+from smartgw.features.metering.usage import UsageKey
+
+DEFAULT_DAYS: Final = 7
+MAX_ROWS: Final = 10_000
+MAX_CSV_ROWS: Final = 100_000
+CSV: Final = "text/csv; charset=utf-8"
+_ROWS_AT_ONCE: Final = 500
+_DAYS_AT_ONCE: Final = 8
+
+T = TypeVar("T")
+
+
+def _day(value: str) -> str:
+    if value:
+        try:
+            if date.fromisoformat(value).isoformat() == value:
+                return value
+        except ValueError:
+            pass
+        raise ValueError("must be a day (UTC): 2027-01-31")
+    return value
+
+
+def _group_by(value: str) -> str:
+    read_group_by(value)
+    return value
+
+
+Day = Annotated[str, AfterValidator(_day)]
+# `from` cannot be written as a member of a class.
+_FILTERS: Final[dict[str, Any]] = {
+    "app": (str, Field("", max_length=256, description="Of this app only.", examples=["chat"])),
+    "caller": (
+        str,
+        Field("", max_length=600, description="Of this caller only.", examples=["4f9k2m7q1x8z"]),
+    ),
+    "model": (str, Field("", max_length=256, description="Only this model.", examples=[""])),
+    "tenant": (str, Field("", max_length=256, description="Only this tenant.", examples=[""])),
+    "from": (
+        Day,
+        Field("", description="The first day (UTC), by default a week ago.", examples=[""]),
+    ),
+    "to": (Day, Field("", description="The last day (UTC), by default today.", examples=[""])),
+    "group_by": (
+        Annotated[str, AfterValidator(_group_by)],
+        Field(
+            "",
+            max_length=100,
+            description="A comma-separated list of `day`, `tenant`, `app`, `caller` and `model`. "
+            "Rows are sorted by these fields and summed over the others. By default all five.",
+            examples=["model,caller"],
+        ),
+    ),
+    "format": (
+        Literal["json", "csv"],
+        Field("json", description="`csv` returns the rows as `text/csv`.", examples=["json"]),
+    ),
+}
+UsageOf = create_model("UsageOf", __base__=Model, __doc__="Selects usage.", **_FILTERS)
+
+
+class UsageAmounts(Model):
+    """Sums of calls, tokens and cost."""
+
+    calls: int = Field(examples=[120])
+    refusals: int = Field(
+        examples=[3], description="Requests that the gateway rejected with a 4xx."
+    )
+    units: int = Field(examples=[48200])
+    input: int = Field(examples=[31000], description="Input tokens, as reported by hosts.")
+    cached: int = Field(examples=[0], description="The input tokens that hosts had cached.")
+    output: int = Field(examples=[17200], description="Output tokens, as reported by hosts.")
+    estimated: int = Field(
+        examples=[0],
+        description="Calls without usage from the host, such as abandoned streams. They add no "
+        "tokens, and their cost is an estimate.",
+    )
+    cost: float = Field(
+        examples=[0.01497],
+        description="By `llm.prices` at the time of each call; 0 without prices.",
+    )
+
+
+class UsageRow(UsageAmounts):
+    """The usage of one group. Fields that are not in `group_by` are omitted."""
+
+    day: str = Field(default="", examples=["2027-01-31"])
+    tenant: str = Field(
+        default="",
+        examples=["default"],
+        description="The app's tenant at the time of the calls, or empty if it was not recorded.",
+    )
+    app_id: str = Field(default="", examples=["chat"])
+    caller: str = Field(
+        default="",
+        examples=["4f9k2m7q1x8z"],
+        description="The id of a key, or issuer and subject of a token. `(anonymous)`: without a "
+        "credential. `(unknown)`: with a wrong one. `(other)`: what has no row of its own.",
+    )
+    model: str = Field(
+        default="",
+        examples=["llama-3"],
+        description="Empty for requests without a model. `(other)`: unknown or excess names.",
+    )
+
+
+class UsagePage(Model):
+    """A usage report."""
+
+    usage: list[UsageRow]
+    total: UsageAmounts = Field(description="The sum of all matching usage, even if it is cut off.")
+    complete: bool = Field(
+        examples=[True], description=f"false: there are more than {MAX_ROWS:,} rows. Ask for fewer."
+    )
+
+
+USAGE = Operation(
+    "usage",
+    "GET",
+    "/api/v3/usage",
+    "Usage by day, app, caller and model",
+    "Covers all clusters, for apps that identify callers or have budgets. It is a few seconds "
+    f"behind, and kept for {KEPT_DAYS} days. A tenant's token sees only that tenant's usage.",
+    "apps",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "The usage.", UsagePage),
+        ResponseSpec(503, "The shared state cannot be read now.", models.Error),
+    ),
+    query=UsageOf,
+    about=About.TENANTS,
+)
+
+
+class UsageApi:
+    """The operation is in `bounds`. `ledger` returns the usage of this gateway's lifetime."""
+
+    def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
+        self._ledger = ledger
+        # Each report reads the documents of all tenants, so tenants get one report at a time.
+        self._tenants_turn = asyncio.Lock()
+        self.bounds: tuple[Bound, ...] = ((USAGE, self._usage),)
+
+    async def _usage(self, call: Call) -> Reply | web.Response:
+        call.need()
+        query: Any = call.query
+        last = date.fromisoformat(query.to) if query.to else today()
+        named = getattr(query, "from")
+        earliest = max(1, last.toordinal() - DEFAULT_DAYS + 1)
+        first = date.fromisoformat(named) if named else date.fromordinal(earliest)
+        if not 0 <= (last - first).days < KEPT_DAYS:
+            message = f"from: must be a day before `to`, and at most {KEPT_DAYS} days before it"
+            raise ApiError(400, "bad_parameter", message, parameter="from")
+        as_csv = query.format == "csv"
+        report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
+        async with contextlib.nullcontext() if call.tenants is None else self._tenants_turn:
+            await self._fill(report, call, first, last)
+        if as_csv:
+            return await _csv_response(report, f"usage-{first}-{last}.csv")
+        rows = [json_row(row) async for row in _paced(report.rows())]
+        total = json_row(amounts(report.total))
+        return Reply({"usage": rows, "total": total, "complete": report.complete})
+
+    async def _fill(self, report: UsageReport, call: Call, first: date, last: date) -> None:
+        """Add the matching rows that the caller may see, a few days at a time to limit memory."""
+        query = call.query
+        rights = call.service.rights
+
+        def wanted(key: UsageKey) -> bool:
+            return (
+                rights.sees(key.tenant or None)
+                and query.tenant in ("", key.tenant)
+                and query.app in ("", key.app_id)
+                and query.caller in ("", key.caller)
+                and query.model in ("", key.model)
+            )
+
+        span = (last - first).days
+        for offset in range(0, span + 1, _DAYS_AT_ONCE):
+            start = first + timedelta(offset)
+            end = first + timedelta(min(span, offset + _DAYS_AT_ONCE - 1))
+            try:
+                days = await self._ledger().read(start, end, wanted)
+            except UsageUnavailable as error:
+                message = f"the usage cannot be read now ({error}); ask again"
+                retry = {"Retry-After": "1"}
+                raise ApiError(503, "state_unavailable", message, fields=retry) from None
+            for day, rows in days.items():
+                async for key, sums in _paced(rows.items()):
+                    report.add(day, key, sums)
+
+
+async def _csv_response(report: UsageReport, filename: str) -> web.Response:
+    if not report.complete:
+        # CSV has no way to say that rows are missing.
+        message = (
+            f"the report has more than {MAX_CSV_ROWS:,} rows; "
+            "choose fewer days, add a filter or group by fewer fields"
+        )
+        raise ApiError(400, "bad_parameter", message, parameter="format")
+    lines = [csv_line(row.values()) async for row in _paced(report.rows())]
+    return web.Response(
+        body="".join((csv_line(report.columns), *lines)).encode(),
+        headers={"Content-Type": CSV, "Content-Disposition": f'attachment; filename="{filename}"'},
+    )
+
+
+async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield the items, and let other tasks run in between."""
+    for number, item in enumerate(items, 1):
+        yield item
+        if number % _ROWS_AT_ONCE == 0:
+            await asyncio.sleep(0)

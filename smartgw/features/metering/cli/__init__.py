@@ -1,0 +1,1 @@
+"""Commands for model catalogs and usage reports."""

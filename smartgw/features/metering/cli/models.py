@@ -1,0 +1,237 @@
+"""`smartgw models`: the models of catalogues, and their deployments (contract 13.14, 12.4)."""
+
+import argparse
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, action, ask_any, done, endpoints, listed
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import listing, tell
+from smartgw.cli.parser import argument, checked
+from smartgw.features.apps.cli.apps import BUDGET, CALLERS, change
+from smartgw.features.apps.cli.llm_options import LLM_ARGUMENTS, llm_changes
+from smartgw.features.apps.cli.prices import PRICE, with_price
+from smartgw.routing.model_catalogue import ERROR_STATUSES, MAX_WEIGHT
+from smartgw.routing.model_prices import ANY_MODEL
+from smartgw_hosts.protocol.ids import check_id
+
+HELP = "serve models by name: list, add and remove them"
+EXAMPLES = f"""\
+A catalogue is an app that has models instead of hosts. Its clients name a model, and one of the
+model's deployments gets the call. A deployment is an id and the app whose hosts serve it. `set`
+makes the catalogue if there is none. What is changed is in force within two seconds.
+
+Options of a deployment follow it after commas: `priority` (lower numbers are tried first, default
+0), `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
+`weights.output` or `price.input`. A call falls back to the next host and deployment when a server
+is unreachable or responds with 429, 503 or 529.
+
+{WHERE}
+examples:
+  smartgw models
+  smartgw models set acme llama-3 stable=llama --callers keys --budget day=1000000
+  smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
+  smartgw models set acme llama-3 gpu=llama spare=provider,priority=1,model=llama-3-70b
+  smartgw models set acme llama-3 --fallback-on 500,502
+  smartgw models set acme llama-3 --default yes
+  smartgw models set acme llama-3 --price input=0.15 output=0.60
+  smartgw models remove acme llama-3
+"""
+ARGUMENTS = GATEWAY
+_SHARED_CACHE = (
+    "Note: tenants that share a host also share its prompt cache, unless the engine supports "
+    "cache_salt. vLLM does; llama.cpp, Ollama and providers do not (see docs/models.md)."
+)
+_OPTION = re.compile(r",([a-z_.]+)=")
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.action == "list":
+        return _list(gateways, args)
+
+    def changed(app: Mapping[str, Any]) -> dict[str, Any]:
+        catalogue = dict(app.get("catalogue") or {"models": {}, "default": None})
+        models = catalogue["models"] = dict(catalogue["models"])
+        fallback_on = catalogue["fallback_on"] = dict(catalogue.get("fallback_on", {}))
+        if args.action == "remove":
+            fallback_on.pop(args.model, None)
+            if models.pop(args.model, None) is None:
+                raise CommandError(f"{args.app} has no model {args.model}; smartgw models")
+            if catalogue["default"] == args.model:
+                catalogue["default"] = None
+            return {"catalogue": catalogue}
+        if args.deployments or args.model not in models:
+            models[args.model] = args.deployments
+        if args.fallback_on is not None:
+            fallback_on[args.model] = args.fallback_on
+        if args.default is not None:
+            catalogue["default"] = args.model if args.default == "yes" else None
+        settings = _settings(args, app)
+        if args.price is not None:
+            llm = settings.get("llm", app.get("llm"))
+            settings["llm"] = with_price(llm, args.model, args.price)
+        return {"catalogue": catalogue, **settings}
+
+    app = done(change(gateways, args.app, changed), (200, 201))
+    found = app["catalogue"]["models"].get(args.model)
+    text = "is removed from" if found is None else "is a model of"
+    names = ", ".join(app["served"]) or "no hostname"
+    lines = [f"{args.model} {text} {args.app}, served as {names}"]
+    if found:
+        lines += _access_notes(gateways, app, found)
+        if args.deployments:
+            lines.append(_SHARED_CACHE)
+    tell(app["catalogue"], lines, as_json=args.json)
+    return 0
+
+
+def _settings(args: argparse.Namespace, app: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of the catalog's app that the options of `set` change."""
+    fields: dict[str, Any] = {"protocol": "llm"}
+    if args.callers is not None:
+        fields["callers"] = args.callers
+    if args.budget is not None:
+        fields["budget"] = dict(args.budget) or None
+    return fields | llm_changes(args, {**app, **fields})
+
+
+def _access_notes(
+    gateways: Sequence[ApiEndpoint],
+    catalog: Mapping[str, Any],
+    deployments: Sequence[Mapping[str, Any]],
+) -> Iterator[str]:
+    """Yield who can reach a model, through its catalog and around it."""
+    catalog_id = catalog["app_id"]
+    for app_id in sorted({one["app"] for one in deployments} - {catalog_id}):
+        try:
+            answer = ask_any(gateways, "GET", f"/api/v3/apps/{quote(app_id, safe='')}")[1]
+        except CommandError:
+            break  # The model has been saved, so the command has succeeded.
+        if answer.status not in (200, 404):
+            continue
+        # An app without a record cannot have been opened.
+        if answer.status == 404 or answer.body.get("internal"):
+            yield f'App "{app_id}" is internal: outside callers reach it only through a catalog.'
+        else:
+            yield f"""Warning: app "{app_id}" is public, so the catalog does not protect it."""
+    if "anyone" in catalog["callers"] and not catalog.get("internal"):
+        yield f'Anyone can call "{catalog_id}". To require an API key, add --callers keys.'
+
+
+def _list(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
+    apps = listed(gateways, "/api/v3/apps", "apps")["apps"]
+    found = {app["app_id"]: app["catalogue"] for app in apps if app.get("catalogue")}
+    tell({"catalogues": found}, _table(found), as_json=args.json)
+    return 0
+
+
+def _table(catalogues: Mapping[str, Any]) -> Iterator[str]:
+    rows = []
+    for app_id, catalogue in catalogues.items():
+        for model, deployments in catalogue["models"].items():
+            shown = [_format_deployment(one) for one in deployments]
+            if statuses := catalogue.get("fallback_on", {}).get(model):
+                shown.append(f"also falls back on {' and '.join(map(str, statuses))}")
+            default = " (default)" if model == catalogue["default"] else ""
+            rows.append((app_id, model + default, ", ".join(shown) or "-"))
+    none = "no app is a catalogue; smartgw models set APP MODEL ID=APP"
+    return listing(("CATALOGUE", "MODEL", "DEPLOYMENTS"), rows, none)
+
+
+def _format_deployment(deployment: Mapping[str, Any]) -> str:
+    """Return a deployment as `set` accepts it."""
+    options = {"priority": deployment.get("priority") or None}
+    for name, value in deployment.get("llm", {}).items():
+        if name == "prices" and list(value) == [ANY_MODEL]:
+            options |= {f"price.{kind}": amount for kind, amount in value[ANY_MODEL].items()}
+        elif isinstance(value, Mapping):
+            options |= {f"{name}.{key}": each for key, each in value.items()}
+        else:
+            options[name] = value
+    shown = "".join(f",{name}={value}" for name, value in options.items() if value is not None)
+    return f"{deployment['id']}={deployment['app']}:{deployment['weight']}{shown}"
+
+
+def _deployment(text: str) -> dict[str, Any]:
+    """Parse `ID=APP[:WEIGHT][,OPTION=VALUE...]`. The gateway validates the options."""
+    target, *options = _OPTION.split(text)
+    deployment = _target(target)
+    for name, value in zip(options[::2], options[1::2], strict=True):
+        parsed = value if name == "model" else _option_value(value)
+        if name == "priority":
+            deployment[name] = parsed
+            continue
+        group, dot, key = name.partition(".")
+        llm = deployment.setdefault("llm", {})
+        if not dot:
+            llm[name] = parsed
+        elif isinstance(llm.setdefault(group, {}), dict):
+            llm[group][key] = parsed
+        else:
+            raise ValueError(f"{text!r} sets both {group} and {name}")
+    if "price" in deployment.get("llm", {}):
+        # A deployment serves a single model, so its price needs no model name.
+        deployment["llm"]["prices"] = {ANY_MODEL: deployment["llm"].pop("price")}
+    return deployment
+
+
+def _option_value(text: str) -> object:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+def _statuses(text: str) -> list[int]:
+    words = [] if text == "none" else text.split(",")
+    if not {*words} <= {str(status) for status in ERROR_STATUSES}:
+        raise ValueError(f"{text!r} must be 500, 502, 500,502 or none")
+    return sorted({int(word) for word in words})
+
+
+def _target(text: str) -> dict[str, Any]:
+    deployment_id, equals, app = text.partition("=")
+    if not equals:
+        raise ValueError(f"{text!r} is not ID=APP or ID=APP:WEIGHT")
+    check_id("deployment", deployment_id)
+    name, colon, weight = app.rpartition(":")
+    if colon and weight.isascii() and weight.isdigit() and int(weight) <= MAX_WEIGHT:
+        return {"id": deployment_id, "app": name, "weight": int(weight)}
+    return {"id": deployment_id, "app": app, "weight": 1}
+
+
+_APP = argument("app", metavar="CATALOGUE", help="the app id of the catalogue")
+_MODEL = argument("model", metavar="MODEL", help="the model's name, as clients write it")
+ACTIONS = {
+    "list": action("the models of all catalogues"),
+    "set": action(
+        "add a model, or change it",
+        _APP,
+        _MODEL,
+        argument(
+            "deployments",
+            nargs="*",
+            metavar="ID=APP:WEIGHT",
+            type=checked(_deployment),
+            help="whose hosts serve it, and their share of the calls (default: 1); "
+            "options such as ,priority=1 or ,model=NAME may follow",
+        ),
+        argument(
+            "--fallback-on",
+            metavar="STATUSES",
+            type=checked(_statuses),
+            help="also fall back after 500, 502 or 500,502, although the call may have run; "
+            "none turns this off",
+        ),
+        argument("--default", choices=("yes", "no"), help="whether calls without a model get it"),
+        CALLERS,
+        BUDGET,
+        *LLM_ARGUMENTS,
+        PRICE,
+    ),
+    "remove": action("forget a model", _APP, _MODEL),
+}

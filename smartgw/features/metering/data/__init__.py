@@ -1,0 +1,1 @@
+"""Worker-side code: routes model calls and counts their tokens."""

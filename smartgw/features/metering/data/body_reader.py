@@ -1,0 +1,478 @@
+"""Reads the JSON body of a call while it arrives, and measures its prompt (contract 14.13).
+
+It keeps nothing of the body but names of members, so its work and memory do not depend on how the
+body is cut into parts.
+"""
+
+import json
+import re
+from typing import Final
+
+from smartgw.features.metering.data.layouts import PLAIN, TOP_LEVEL_ONLY, Layout, fold
+from smartgw.routing.access_policy import LlmTerms
+
+MAX_DEPTH: Final = 512
+MAX_NAMES: Final = 100_000
+"""Members of all objects that are open at once."""
+_NAME_BYTES: Final = 256
+"""Memory that a known name takes at most, beside its text."""
+MAX_TEXT: Final = 4_096
+"""Bytes of a name."""
+MAX_SCALAR: Final = 1_000
+"""Digits of a number."""
+TEMPLATE_TOKENS: Final = 64
+FILE_TOKENS: Final = 1_600
+"""Tokens of a picture, a sound, a film or a document."""
+_LONG: Final = 256
+"""Characters from which on a string of a file may be base64 alone."""
+_FILES: Final = frozenset(
+    (
+        *(b"image", b"image_url", b"input_image", b"input_audio", b"audio_url", b"input_video"),
+        *(b"video_url", b"file", b"input_file", b"document", b"computer_screenshot"),
+        b"image_generation_call",
+    )
+)
+"""Values of `type` that objects with a file have."""
+_ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compaction"))
+"""Values of `type` for input items that are mere references unless they have content."""
+_LONGEST_NUMBER: Final = 24
+"""Characters of a 64-bit number. A longer one is measured as text."""
+
+_BLANKS: Final = re.compile(rb"[ \t\n\r]++")
+_WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
+_NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?+(?:[eE][-+]?+[0-9]++)?+"
+_SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
+_NUMBERS: Final = re.compile(rb"(?:(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
+_CONTROLS: Final = bytes(range(0x20))
+_ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
+_LONGEST_ESCAPE: Final = 6
+_BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
+_OF_URLS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
+"""What a `data:` URL has beside base64."""
+
+_QUOTE: Final = 0x22
+_COMMA: Final = 0x2C
+_COLON: Final = 0x3A
+_OPEN_LIST: Final = 0x5B
+_BACKSLASH: Final = 0x5C
+_CLOSE_LIST: Final = 0x5D
+_OPEN_OBJECT: Final = 0x7B
+_CLOSE_OBJECT: Final = 0x7D
+
+# What may come next.
+_VALUE: Final = 0
+_ITEM_OR_END: Final = 1
+_NAME_OR_END: Final = 2
+_NAME: Final = 3
+_AFTER_NAME: Final = 4
+_AFTER_VALUE: Final = 5
+_NOTHING: Final = 6
+
+
+class BadCall(ValueError):
+    """A call that the gateway cannot read. `pointer` is the JSON pointer of the member."""
+
+    def __init__(self, detail: str, pointer: str = "") -> None:
+        super().__init__(detail)
+        self.pointer = pointer
+
+
+class _Open:
+    """An object or a list that has not ended.
+
+    Attributes:
+        names: the members of an object so far, None for a list.
+        layout: what the format has at this position.
+        name: the name of the field that is being read, empty in a list.
+        child: the layout of the value that is being read.
+        kind: the value of its `type` field.
+        is_file: it is or refers to a file.
+        has_id, has_content: an input item has these fields, with a value other than null.
+        data: bytes of file data within it, by field. None while there are none.
+    """
+
+    __slots__ = (
+        *("child", "data", "has_content", "has_id", "is_file", "kind", "layout", "name", "names"),
+    )
+
+    def __init__(self, names: set[bytes] | None, layout: Layout) -> None:
+        self.names = names
+        self.layout = layout
+        self.name = b""
+        self.child = layout.item or PLAIN
+        self.kind = b""
+        self.is_file = False
+        self.has_id = False
+        self.has_content = False
+        self.data: dict[bytes, int] | None = None
+
+    def is_reference(self) -> bool:
+        """Return whether a host would have to look up this input item by its id."""
+        if self.kind == b"item_reference":
+            return True
+        return self.has_id and not self.has_content and self.kind in _ITEMS_WITH_CONTENT
+
+    def add_data(self, size: int) -> None:
+        """Record file data in the value that is being read."""
+        if self.data is None:
+            self.data = {}
+        self.data[self.name] = self.data.get(self.name, 0) + size
+
+    def file_bytes(self) -> int:
+        """Return the bytes that a host reads as files, once `type` is known for certain."""
+        if self.data is None:
+            return 0
+        carriers = self.layout.carriers
+        if carriers is None or self.names is None:
+            return sum(self.data.values())
+        carrier = carriers.get(self.kind)
+        return 0 if carrier is None else self.data.get(carrier, 0)
+
+
+class BodyReader:
+    """Reads strict JSON (RFC 8259): UTF-8, an object, each member once.
+
+    Attributes:
+        members: the place of the value of each member of the object itself: start and end.
+        end: the place of the object's closing brace.
+        text: bytes of names and strings. File data is subtracted when the body ends.
+        numbers: numbers in lists, which are token ids.
+        files: number of objects with a file.
+        has_item_reference: an input item refers to an item that the host has stored.
+        entries: for each top-level list, how many strings, lists and objects it has.
+    """
+
+    __slots__ = (
+        *("_at", "_begun", "_coded", "_expects", "_is_name", "_layout", "_length", "_member"),
+        *("_names", "_open", "_place", "_quoted", "_rest", "_start", "_url", "_values"),
+        *("end", "entries", "files", "has_item_reference", "members", "numbers", "text"),
+    )
+
+    def __init__(self, layout: Layout = PLAIN) -> None:
+        self._layout = layout
+        self._values = 0
+        self.entries: dict[bytes, int] = {}
+        self.members: dict[bytes, tuple[int, int]] = {}
+        self.end = 0
+        self.text = 0
+        self.numbers = 0
+        self.files = 0
+        self.has_item_reference = False
+        self._rest = b""
+        self._place = 0  # of the first byte that is read next
+        self._at = 0  # of that byte in the part that is read now
+        self._expects = _VALUE
+        self._open: list[_Open] = []
+        self._names = 0
+        self._member = b""  # the last name in the object itself
+        self._start = 0  # of its value
+        self._quoted = False  # within a string, of which follows:
+        self._is_name = False
+        self._begun = b""
+        self._length = 0
+        self._coded = True
+        self._url = True
+
+    @property
+    def memory(self) -> int:
+        """The bytes that the known names take now, beside their text."""
+        return _NAME_BYTES * max(self._names, len(self.members))
+
+    def prompt(self, terms: LlmTerms) -> int:
+        """Return the tokens that the prompt has at most, by its bytes."""
+        tokens = -(-self.text * 1_000 // terms.bytes_per_token)
+        # Tool schemas reach the model as JSON, where even an empty value takes a token.
+        return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
+
+    def feed(self, data: bytes) -> None:
+        """Read the next part of the body. Raises BadCall."""
+        if self._rest:
+            data = self._rest + data
+        whole = _whole_characters(data)
+        size = whole
+        tail = data[whole:]
+        if whole < len(data):
+            data = data[:whole]
+        if not data.isascii():
+            try:
+                data.decode()
+            except UnicodeDecodeError:
+                raise BadCall("the body is not valid UTF-8") from None
+        self._at = 0
+        while self._at < size:
+            before = self._at
+            if self._quoted:
+                self._take_string(data)
+            else:
+                self._take(data)
+            if self._at == before:
+                break  # the rest of a word or an escape is still to come
+        self._rest = data[self._at :] + tail
+        self._place += self._at
+        self._at = 0
+
+    def finish(self) -> None:
+        """Check that the body is complete. Raises BadCall."""
+        if self._expects != _NOTHING or self._rest:
+            raise BadCall("the body is not a complete JSON object")
+
+    # ---- one word after the other ----
+
+    def _take(self, data: bytes) -> None:
+        at = self._at
+        octet = data[at]
+        expects = self._expects
+        if octet <= 0x20:
+            blanks = _BLANKS.match(data, at)
+            if blanks is None:
+                raise self._no_json()
+            self._at = blanks.end()
+            return
+        if octet == _QUOTE:
+            if expects in (_NAME, _NAME_OR_END):
+                self._is_name = True
+            else:
+                self._is_name = False
+                self._begin_entry()
+            self._quoted, self._begun, self._length = True, b"", 0
+            self._coded = self._url = True
+        elif octet == _COMMA and expects == _AFTER_VALUE:
+            self._expects = _VALUE if self._open[-1].names is None else _NAME
+        elif octet == _COLON and expects == _AFTER_NAME:
+            self._expects = _VALUE
+        elif octet in (_OPEN_OBJECT, _OPEN_LIST):
+            self._begin_entry()
+            if len(self._open) == MAX_DEPTH:
+                raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
+            is_object = octet == _OPEN_OBJECT
+            if not is_object and not self._open:
+                raise BadCall("the body must be a JSON object")
+            layout = self._open[-1].child if self._open else self._layout
+            self._open.append(_Open(set() if is_object else None, layout))
+            self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
+        elif octet in (_CLOSE_OBJECT, _CLOSE_LIST):
+            self._close(octet == _CLOSE_OBJECT)
+        else:
+            self._take_scalar(data)
+            return
+        self._at = at + 1
+        if octet in (_CLOSE_OBJECT, _CLOSE_LIST):
+            self._end_value()
+
+    def _begin_entry(self) -> None:
+        """Begin a string, a list or an object. In a list of prompts, each is a separate prompt."""
+        self._begin_value()
+        if len(self._open) == 2 and self._open[1].names is None:
+            self.entries[self._member] = self.entries.get(self._member, 0) + 1
+        elif len(self._open) == 3 and self._open[2].layout.is_item:
+            item = self._open[2]
+            if item.name == b"id":
+                item.has_id = True
+            elif item.name in (b"content", b"encrypted_content"):
+                item.has_content = True
+
+    def _begin_value(self) -> None:
+        self._values += 1
+        if self._expects != _VALUE and self._expects != _ITEM_OR_END:
+            raise self._no_json()
+        if len(self._open) == 1:
+            self._start = self._place + self._at
+
+    def _end_value(self) -> None:
+        """Handle the end of a value, which is the byte before the present place."""
+        left = len(self._open)
+        self._expects = _AFTER_VALUE if left else _NOTHING
+        if left == 1:
+            self.members[self._member] = self._start, self._place + self._at
+
+    def _close(self, is_object: bool) -> None:
+        """End the innermost object or list."""
+        empty = _NAME_OR_END if is_object else _ITEM_OR_END
+        if not self._open or self._expects not in (_AFTER_VALUE, empty):
+            raise self._no_json()
+        closed = self._open.pop()
+        if (closed.names is not None) != is_object:
+            raise self._no_json()
+        if closed.names is not None:
+            self._names -= len(closed.names)
+        if closed.is_file:
+            self.files += 1
+        if closed.layout.is_item and closed.is_reference():
+            self.has_item_reference = True
+        size = closed.file_bytes()
+        if not self._open:
+            self.text -= size
+            self.end = self._place + self._at
+        elif size:
+            self._open[-1].add_data(size)
+
+    def _take_scalar(self, data: bytes) -> None:
+        at = self._at
+        in_list = len(self._open) > 0 and self._open[-1].names is None
+        if in_list and (some := _NUMBERS.match(data, at)) is not None:
+            # Token ids come in thousands.
+            if self._expects == _AFTER_VALUE:
+                raise self._no_json()
+            self._at = some.end()
+            self.numbers += data.count(b",", at, self._at)
+            self._expects = _VALUE
+            return
+        word = _WORD.match(data, at)
+        if word is None:
+            raise self._no_json()
+        end = word.end()
+        if end - at > MAX_SCALAR:
+            raise BadCall(f"the body has a number with more than {MAX_SCALAR:,} digits")
+        if end == len(data):
+            return
+        if not self._open or _SCALAR.fullmatch(data, at, end) is None:
+            raise self._no_json()
+        self._begin_value()
+        if in_list and data[at] < 0x41:
+            self.numbers += 1
+        if end - at > _LONGEST_NUMBER:
+            self.text += end - at
+        self._at = end
+        self._end_value()
+
+    # ---- strings ----
+
+    def _take_string(self, data: bytes) -> None:
+        at = self._at
+        end = data.find(b'"', at)
+        closed = end >= 0
+        if not closed:
+            end = len(data)
+        text = data[at:end]
+        if b"\\" in text:
+            # The quote may be one of the string's own.
+            match = _ESCAPED.match(data, at)
+            assert match is not None
+            end = match.end()
+            closed = False
+            if end < len(data):
+                octet = data[end]
+                closed = octet == _QUOTE
+                if octet < 0x20 or (octet == _BACKSLASH and len(data) - end >= _LONGEST_ESCAPE):
+                    raise self._no_json()
+            text, held = _unescaped(data[at:end], closed=closed)
+            end -= held
+        elif _has_control(text):
+            raise self._no_json()
+        self._add_text(text)
+        self._at = end
+        if closed:
+            self._at = end + 1
+            self._end_string()
+
+    def _add_text(self, text: bytes) -> None:
+        self._length += len(text)
+        if len(self._begun) <= MAX_TEXT:
+            self._begun += text[: MAX_TEXT + 1]
+        if self._url and not self._is_name:
+            odd = text.translate(None, _BASE64)
+            if odd:
+                self._coded = False
+                self._url = not odd.translate(None, _OF_URLS)
+
+    def _end_string(self) -> None:
+        """Handle the end of a string, whose quote is the byte before the present place."""
+        self._quoted = False
+        text, inner = self._begun, self._open[-1] if self._open else None
+        if inner is None:
+            raise BadCall("the body must be a JSON object")
+        if self._is_name:
+            names = inner.names
+            assert names is not None
+            if len(text) > MAX_TEXT:
+                raise BadCall(f"the body has a field name longer than {MAX_TEXT:,} bytes")
+            if text in names:
+                detail = f"the field `{text.decode()[:64]}` appears twice in one object"
+                raise BadCall(detail, _pointer(text, len(self._open)))
+            names.add(text)
+            self._names += 1
+            if self._names > MAX_NAMES:
+                raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
+            self.text += self._length
+            self._enter_field(inner, text)
+            if len(self._open) == 1:
+                self._member = text
+            self._expects = _AFTER_NAME
+            return
+        self.text += self._length
+        if inner.child.is_data and self._is_file_data(text):
+            inner.add_data(self._length)
+        if inner.name == b"type":
+            inner.kind = text
+            inner.is_file = inner.is_file or text in _FILES
+        self._end_value()
+
+    def _enter_field(self, inner: _Open, name: bytes) -> None:
+        """Begin a field. Raises BadCall if a host might take it for one that the gateway reads."""
+        layout = inner.layout
+        child = layout.fields.get(name)
+        if child is None and layout.spellings:
+            known = layout.spellings.get(fold(name))
+            if known is not None:
+                detail = f'the field "{known.decode()}" must be spelled exactly like this'
+                raise BadCall(detail, _pointer(known, len(self._open)))
+        if child is TOP_LEVEL_ONLY:
+            detail = (
+                f"`{name.decode()}` must be a top-level field, not in `{self._member.decode()}`"
+            )
+            raise BadCall(detail, _pointer(self._member, 1))
+        inner.name = name
+        inner.child = child or PLAIN
+        if child is not None and name in _FILES and layout.carriers is not None:
+            inner.is_file = True  # vLLM accepts such a part without a type
+
+    def _is_file_data(self, start: bytes) -> bool:
+        """Return whether the string that has just ended encodes a file other than plain text."""
+        scheme = start[:10].lower()
+        if scheme.startswith(b"data:"):
+            return self._url and scheme != b"data:text/"
+        return self._coded and self._length >= _LONG
+
+    def _no_json(self) -> BadCall:
+        return BadCall(f"the body is not valid JSON at byte {self._place + self._at}")
+
+
+def _pointer(name: bytes, depth: int) -> str:
+    """Return the JSON pointer of a member of the object itself, else nothing."""
+    if depth > 1:
+        return ""
+    return "/" + name.decode().replace("~", "~0").replace("/", "~1")
+
+
+def _whole_characters(data: bytes) -> int:
+    """Return the length of data without a character in UTF-8 that is cut at its end."""
+    size = len(data)
+    for back in range(1, min(4, size + 1)):
+        octet = data[size - back]
+        if octet < 0x80:
+            return size
+        if octet >= 0xC0:
+            needed = 2 if octet < 0xE0 else 3 if octet < 0xF0 else 4
+            return size - back if needed > back else size
+    return size
+
+
+def _has_control(text: bytes) -> bool:
+    return len(text.translate(None, _CONTROLS)) < len(text)
+
+
+def _unescaped(text: bytes, *, closed: bool) -> tuple[bytes, int]:
+    """Return a part of a string without its escapes, and the bytes at its end that have to wait.
+
+    Half of a character waits for its other half.
+    """
+    held = 0
+    if b"\\" not in text:
+        return text, held
+    plain: str = json.loads(f'"{text.decode()}"')
+    if not closed and plain and 0xD800 <= ord(plain[len(plain) - 1]) < 0xDC00:
+        plain, held = plain[: len(plain) - 1], 6
+    try:
+        return plain.encode(), held
+    except UnicodeEncodeError:
+        raise BadCall("the body has an unpaired UTF-16 surrogate") from None

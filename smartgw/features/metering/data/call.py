@@ -1,0 +1,159 @@
+"""The cost of one request, from its head to the end of its answer (contract 14.10 to 14.17)."""
+
+from typing import Final
+
+from smartgw.base.telemetry.model_counts import CallReport
+from smartgw.features.metering.data.caller_budgets import CallerBudgets
+from smartgw.features.metering.data.cap_limits import CapKey
+from smartgw.features.metering.data.cap_refusal import HeldRefusal
+from smartgw.features.metering.data.fallback import Fallback
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw.features.metering.data.model_list import ModelListFilter
+from smartgw.features.metering.data.operations import CallFormat
+from smartgw.features.metering.data.plan import CallPlan
+from smartgw.features.metering.data.stored_call import StoredCall
+from smartgw.features.metering.data.usage import Settled, UsageReader, settle
+from smartgw.routing.access_policy import AppTerms, LlmTerms, TokenWeights, UnitBudgets
+from smartgw.routing.consumer import Consumer
+
+_NO_WEIGHTS: Final = TokenWeights()
+_NO_BUDGETS: Final = UnitBudgets()
+
+
+class MeteredCall:
+    """What a request to an app costs whose record speaks of that.
+
+    Attributes:
+        terms: those of the app.
+        llm: the settings that apply to the call, which its deployment may override.
+        fallback: None unless the app serves models.
+        format: None if the price is fixed.
+        units: the price, or what is reserved.
+        budget: the capacities that count for this caller.
+        holding: the body is being held, and nothing else happens before its end.
+        body: the body of a call of a model, until its answer begins.
+        room: the bytes that it has of the room for held bodies.
+        plan: what the host gets instead of the client's members.
+        renamed: the model that the host gets in a call with a fixed price, or None.
+        refits: how often the gateway's cap was lowered to fit the remaining budget.
+        corrections: how often the call was sent again because a host refused that cap.
+        cap_key: names the server limits that apply to that cap, None without such a cap.
+        refusal: the error response of a host while it is held back, or None.
+        pointer: the JSON pointer of the member that is wrong in a refused call.
+        asked: budgets are being charged.
+        paid: another cluster charged the fixed price before the request failed over.
+        charged: the budgets that were charged, or None.
+        taken: time of the charge, in microseconds of the clock that counts.
+        attempts: how many hosts may have got the request.
+        stored: the state of a call of the Responses API, None for other calls.
+        usage: reads the answer of a host.
+        model_list: filters the host's list of models for a key that may use only some.
+        cache_salt: the salt for the body, or empty.
+        whole: the answer is complete.
+        settled: what it cost in the end.
+        model: the `model` field of the body as the client sent it, or empty.
+        report: what usage reports and metrics count. Set when a call of an `llm` app ends.
+    """
+
+    __slots__ = (
+        *("asked", "attempts", "body", "budget", "charged", "format", "holding", "plan", "pointer"),
+        *("paid", "room", "settled", "stored", "taken", "terms", "units", "usage", "whole"),
+        *("cap_key", "corrections", "refits", "refusal", "renamed"),
+        *("cache_salt", "model_list"),
+        *("fallback", "llm"),
+        *("model", "report"),
+    )
+
+    def __init__(
+        self, terms: AppTerms, operation: CallFormat | int, consumer: Consumer | None
+    ) -> None:
+        self.terms = terms
+        self.llm: LlmTerms | None = terms.llm
+        self.fallback = None if terms.llm is None else Fallback()
+        self.format = None if isinstance(operation, int) else operation
+        self.units = operation if isinstance(operation, int) else 0
+        self.budget = _budget(terms, consumer)
+        self.holding = self.asked = self.whole = False
+        self.body: HeldBody | None = None
+        self.paid = False
+        self.room = 0
+        self.plan: CallPlan | None = None
+        self.renamed: str | None = None
+        self.refits = 0
+        self.corrections = 0
+        self.cap_key: CapKey | None = None
+        self.refusal: HeldRefusal | None = None
+        self.pointer = ""
+        self.charged: CallerBudgets | None = None
+        self.taken = 0
+        self.attempts = 0
+        self.stored: StoredCall | None = None
+        self.usage: UsageReader | None = None
+        self.model_list: ModelListFilter | None = None
+        self.cache_salt = ""
+        self.settled: Settled | None = None
+        self.model = ""
+        self.report: CallReport | None = None
+
+    @property
+    def reserved(self) -> int | None:
+        """The units that were reserved for the request, None if no host here should get it."""
+        return self.units if self.asked else None
+
+    @property
+    def most(self) -> int | None:
+        """The units that this call may reserve, or None."""
+        return self.units if self.refits else self.budget.smallest
+
+    def passing(self, payload: bytes) -> bytes:
+        """Read a part of the answer. Return what the client gets now."""
+        if self.whole:
+            return payload
+        if self.model_list is not None:
+            self.model_list.feed(payload)
+            return b""
+        if self.usage is not None:
+            payload = self.usage.feed(payload)
+        if self.stored is not None and self.stored.rewriter is not None:
+            payload = self.stored.rewriter.feed(payload)
+        return payload
+
+    def ended(self) -> bytes:
+        """Handle the end of the answer. Return what the client gets still."""
+        self.whole = True
+        if self.model_list is not None:
+            return self.model_list.finish()
+        rest = b"" if self.usage is None else self.usage.finish()
+        if self.stored is not None and self.stored.rewriter is not None:
+            rest = self.stored.rewriter.feed(rest) + self.stored.rewriter.finish()
+        return rest
+
+    def settle(self, status: int) -> int:
+        """Decide what the request cost. Return the difference to what was reserved.
+
+        `status` is that of the answer, 0 without one.
+        """
+        if not self.attempts or self.paid:
+            self.settled = Settled(0) if self.asked else None
+            return -self.units
+        llm = self.llm
+        weights = _NO_WEIGHTS if llm is None else llm.weights
+        plan = self.plan
+        self.settled = settle(
+            self.usage,
+            weights,
+            self.units,
+            status,
+            whole=self.whole,
+            prompt=0 if plan is None else plan.prompt,
+            answers=1 if plan is None else plan.answers,
+        )
+        return self.settled.units - self.units
+
+
+def _budget(terms: AppTerms, consumer: Consumer | None) -> UnitBudgets:
+    budget = terms.budget or _NO_BUDGETS
+    if consumer is None or consumer.budget is None:
+        return budget
+    own = consumer.budget
+    return UnitBudgets(budget.app, own.caller or budget.caller, own.day or budget.day)

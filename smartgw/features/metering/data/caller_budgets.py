@@ -1,0 +1,81 @@
+"""The budgets of one caller at one app (contract 14.11)."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from smartgw.proxy.limits.budgets import Budget
+from smartgw.routing.access_policy import UnitBudgets
+from smartgw.transport.limit_headers import LimitPolicy, tightest
+
+CALLER_DAY: Final = "caller-day"
+_DAY: Final = 86_400
+_MINUTE: Final = 60
+
+_DESCRIPTIONS: Final = {
+    "caller-units": "the caller's per-minute budget",
+    "app-units": "the app's per-minute budget",
+    CALLER_DAY: "the caller's daily budget",
+}
+
+
+class CallerBudgets:
+    """What is the same for each call of a caller, made once.
+
+    Attributes:
+        limits: the capacities.
+        budgets: the charge of one unit.
+        policies: how responses tell each of these (14.19).
+    """
+
+    __slots__ = ("budgets", "limits", "policies")
+
+    def __init__(
+        self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-", tenant: str = ""
+    ) -> None:
+        """`caller`: a word without spaces that no other caller has.
+
+        `model`: such a word for a model of a catalogue. Each has a budget of its own.
+        `tenant`: see `Budget`.
+        """
+        self.limits = limits
+        budgets: list[Budget] = []
+        self.policies: list[LimitPolicy] = []
+        for name, who, limit, prefix in (
+            ("caller-units", caller, limits.caller, b"X-RateLimit-Identity"),
+            ("app-units", model, limits.app, b""),
+            (CALLER_DAY, caller, limits.day, b"X-RateLimit-Identity-Quota"),
+        ):
+            if limit is not None:
+                refills = name != CALLER_DAY
+                key = name, app_id, who
+                budgets.append(Budget(key, limit, None, 1, refills=refills, tenant=tenant))
+                seconds = _MINUTE if refills else _DAY
+                self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
+        self.budgets = tuple(budgets)
+
+    def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
+        """Return the units left in the emptiest bucket, or of the day. None if there is none.
+
+        Args:
+            results: the results of a charge, two numbers for each budget.
+            refills: whether to look at the buckets rather than the day.
+        """
+        left = [
+            budget.limit - results[2 * index]
+            for index, budget in enumerate(self.budgets)
+            if budget.refills == refills
+        ]
+        return min(left) if left else None
+
+    def shortfall(self, results: Sequence[int]) -> str:
+        """Describe the budget with the least left, for an error. See `LimitFields.results`."""
+        index = tightest(self.policies, results)
+        policy = self.policies[index]
+        left = max(0, policy.limit - results[2 * index])
+        return f"{_DESCRIPTIONS[policy.name]} has {left:,} of {policy.limit:,} left"
+
+    def charge(self, units: int) -> tuple[Budget, ...]:
+        """Return the budgets for a call that costs so many units."""
+        if units == 1:
+            return self.budgets
+        return tuple([budget.costing(units) for budget in self.budgets])

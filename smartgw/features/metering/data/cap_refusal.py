@@ -1,0 +1,121 @@
+"""Recognizes a model server's refusal of the output cap that the gateway added (contract 14.14).
+
+The gateway cannot tokenize a prompt, so only the server knows how much of the context is left. A
+corrected cap is never higher than the refused one, so the reservation remains an upper bound
+whatever the error message says.
+"""
+
+import re
+from dataclasses import dataclass, replace
+from typing import Final
+
+from smartgw.features.metering.data.plan import CallPlan, with_cap
+from smartgw_hosts.http.heads import ResponseHead
+
+STATUSES: Final = frozenset((400, 422))
+MAX_BYTES: Final = 4_096
+"""Size of the largest error response that is inspected."""
+MAX_CORRECTIONS: Final = 5
+SHOULD_RETRY: Final = b"X-Should-Retry"
+"""The response header by which OpenAI's and Anthropic's SDKs decide whether to repeat a call."""
+
+_NUMBER: Final = r"(\d{1,9})\b"
+_FIELD: Final = r"max_(?:completion_|output_|new_)?tokens"
+_CONTEXT: Final = re.compile(
+    r"(?:maximum context length (?:is|of) (?:only )?|max_model_len ?[=(]"
+    rf"|`max_new_tokens` must be <= (?=\d+\. given: \d+ `inputs`)){_NUMBER}"
+)
+_PROMPT: Final = re.compile(
+    rf"(at least )?\b{_NUMBER} "
+    r"(?:input tokens|in the messages|in your prompt|tokens from the input|`inputs` tokens)"
+)
+_OUTPUT_LIMIT: Final = re.compile(
+    rf"(?:supports at most |{_FIELD}\W* must be (?:less than or equal to|<=) \W?){_NUMBER}"
+)
+_TOO_LARGE: Final = re.compile(rf"{_FIELD}\W* (?:is too large|exceed)|context_length_exceeded")
+_OTHER_FIELD: Final = re.compile(
+    r'(?:\A|(?<!\\)"message"\s*:\s*")unsupported parameter: '
+    r"'max_tokens'[a-z .]*'max_completion_tokens' instead"
+)
+"""Matches only at the start of a message. Errors may quote the call, and a caller must not be able
+to move the cap to a field that the server ignores."""
+
+
+@dataclass(slots=True)
+class HeldRefusal:
+    """An error response that is held back until it is known whether the cap caused it."""
+
+    head: ResponseHead
+    body: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedLimits:
+    """The limits of a model that an error message names.
+
+    Attributes:
+        context: tokens of prompt and output together, 0 if unknown.
+        output: tokens of output, 0 if unknown.
+        newer_field: the server accepts the cap only as `max_completion_tokens`.
+    """
+
+    context: int = 0
+    output: int = 0
+    newer_field: bool = False
+
+
+def reported_limits(error: bytes) -> ReportedLimits:
+    """Return the limits in the body of an error response."""
+    text = error.decode(errors="replace").lower()
+    context = _CONTEXT.search(text)
+    output = _OUTPUT_LIMIT.search(text) if context is None else None
+    return ReportedLimits(
+        context=0 if context is None else int(context[1]),
+        output=0 if output is None else int(output[1]),
+        newer_field=_OTHER_FIELD.search(text) is not None,
+    )
+
+
+def with_newer_field(plan: CallPlan) -> CallPlan:
+    """Return a plan that has the gateway's cap in `max_completion_tokens`."""
+    changes = {name: value for name, value in plan.changes.items() if name != plan.cap_field}
+    changes["max_completion_tokens"] = plan.cap
+    return replace(plan, changes=changes, cap_field="max_completion_tokens")
+
+
+def corrected(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None:
+    """Return the plan for sending a refused call again, or None if the cap was not the cause.
+
+    The messages are those of vLLM, SGLang, TGI, OpenAI and Groq.
+
+    Args:
+        plan: the refused plan, whose cap is the gateway's.
+        error: the body of the server's response.
+        corrections: how often this call has been corrected already.
+    """
+    if plan.cap is None or corrections >= MAX_CORRECTIONS:
+        return None
+    limits = reported_limits(error)
+    if plan.cap_field == "max_tokens" and limits.newer_field:
+        return with_newer_field(plan)
+    text = error.decode(errors="replace").lower()
+    # Without exact numbers, ever larger steps find a cap that fits in few attempts.
+    guess = max(plan.min_cap, plan.cap >> (corrections + 1))
+    cap = _fitting_cap(text, limits, plan.prompt, plan.cap, guess)
+    return with_cap(plan, cap) if plan.min_cap <= cap < plan.cap else None
+
+
+def _fitting_cap(
+    text: str, limits: ReportedLimits, estimated_prompt: int, cap: int, guess: int
+) -> int:
+    """Return the cap that an error message suggests, or 0 if a lower cap would not help."""
+    length = limits.context
+    if not length:
+        return limits.output or (guess if _TOO_LARGE.search(text) else 0)
+    prompt = _PROMPT.search(text)
+    if prompt is not None:
+        room = length - int(prompt[2])
+        if prompt[1] is None or room <= 0:
+            return room
+    room = length - estimated_prompt
+    return room if guess < room < cap else min(guess, length // 2)

@@ -1,0 +1,172 @@
+"""Reads server-sent events while they pass, and may keep some from the client (contract 14.17)."""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from smartgw.features.metering.data.member_reader import MemberReader, Path
+
+MAX_HELD: Final = 32_768
+"""Bytes of an event that the client gets only once its end is known."""
+_MAX_WORD: Final = 16
+"""Bytes of an event that is no JSON."""
+_DATA: Final = b"data:"
+_LINE_END: Final = re.compile(rb"[\r\n]")
+_EVENT_END: Final = re.compile(rb"\n\r?\n|\n\r|\r\r")
+_USAGE: Final = re.compile(rb'usage"(?!: ?null)')
+_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
+_ENDS: Final = (b"\n\n", b"\r\n\r\n")
+_RETURN: Final = 0x0D
+_FEED: Final = 0x0A
+
+Read = Callable[[bytes, Mapping[Path, bytes]], bool]
+"""Gets the beginning of an event's data and the members in it. Returns whether to hide the event.
+"""
+
+
+class EventStream:
+    """The events of one answer.
+
+    Most events have no usage. They pass after a search for some words.
+    """
+
+    __slots__ = (
+        *("_begun", "_held", "_held_size", "_hidden", "_hides", "_in_data", "_line", "_members"),
+        *("_mark", "_read", "_returned", "_wanted", "_words"),
+    )
+
+    def __init__(
+        self, wanted: frozenset[Path], words: tuple[bytes, ...], read: Read, *, hides: bool
+    ) -> None:
+        """`words`: what events have that end the stream. `hides`: `read` may hide events."""
+        self._wanted = wanted
+        self._words = words
+        self._read = read
+        self._hides = hides
+        self._mark = _BYTE_ORDER_MARK  # what may still come of it
+        self._line = b""  # the beginning of the present line
+        self._in_data = False
+        self._members: MemberReader | None = None  # None before the first data of an event
+        self._begun = b""
+        self._returned = False  # the last byte was a carriage return
+        self._hidden = False  # the last event was
+        self._held: list[bytes] = []
+        self._held_size = 0
+
+    def feed(self, payload: bytes) -> bytes:
+        """Read the next part of the stream. Return what the client gets now."""
+        if self._mark:
+            return self._feed_first(payload)
+        new = self._members is None and not (self._line or self._held_size or self._returned)
+        if new and payload.endswith(_ENDS) and not self._tells(payload):
+            return payload
+        passing: list[bytes] = []
+        begin = at = 0
+        while at < len(payload):
+            if self._returned and payload[at] == _FEED:
+                self._returned = False
+                if self._hides and at == begin and not self._held_size:
+                    # It goes with the event that it ends, whatever becomes of the next.
+                    passing.append(b"" if self._hidden else b"\n")
+                    begin += 1
+                at += 1
+                continue
+            self._returned = False
+            if at == begin and (new or at):
+                at = self._behind_plain(payload, at)
+                passing.append(payload[begin:at])
+                begin = at
+            match = _LINE_END.search(payload, at)
+            end = len(payload) if match is None else match.start()
+            self._take(payload[at:end])
+            at = end
+            if match is not None:
+                at += 1
+                self._returned = payload[end] == _RETURN
+                if self._end_line():
+                    if self._returned and payload[at : at + 1] == b"\n":
+                        at += 1
+                        self._returned = False
+                    self._end_event(passing, payload[begin:at])
+                    begin = at
+        if not self._hides:
+            return payload
+        self._hold(passing, payload[begin:])
+        return b"".join(passing)
+
+    def finish(self) -> bytes:
+        """Handle the end of the stream, which ends its last event. Return what the client gets."""
+        passing: list[bytes] = []
+        self._end_event(passing, b"")
+        return b"".join(passing) if self._hides else b""
+
+    def _feed_first(self, payload: bytes) -> bytes:
+        """Read a part that may begin with the byte order mark, or with the rest of it."""
+        first = payload[: len(self._mark)]
+        if not self._mark.startswith(first):
+            self._mark = b""
+            return self.feed(payload)
+        self._mark = self._mark[len(first) :]
+        return first if self._mark else first + self.feed(payload[len(first) :])
+
+    def _behind_plain(self, payload: bytes, at: int) -> int:
+        """Return the end of the whole events from this place on that need not be read."""
+        while (match := _EVENT_END.search(payload, at)) is not None:
+            if self._tells(payload[at : match.end()]) or payload[match.end() - 1] == _RETURN:
+                break
+            at = match.end()
+        return at
+
+    def _tells(self, payload: bytes) -> bool:
+        """Return whether an event may have usage, or end the stream."""
+        if _USAGE.search(payload) is not None:
+            return True
+        for word in self._words:  # noqa: SIM110 - `any` is slower
+            if word in payload:
+                return True
+        return False
+
+    def _take(self, part: bytes) -> None:
+        """Take a part of a line."""
+        if not self._in_data:
+            if len(self._line) >= len(_DATA):
+                return  # of another field
+            before = len(self._line)
+            self._line += part[: len(_DATA)]
+            if self._line[: len(_DATA)] != _DATA:
+                return
+            self._in_data = True
+            part = part[len(_DATA) - before :]
+            if self._members is None:
+                self._members = MemberReader(self._wanted)
+        assert self._members is not None
+        if len(self._begun) < _MAX_WORD:
+            self._begun += part[:_MAX_WORD]
+        self._members.feed(part)
+
+    def _end_line(self) -> bool:
+        """Handle the end of a line. Return whether it ends an event."""
+        empty = not self._line
+        if self._in_data and self._members is not None:
+            self._members.feed(b"\n")
+        self._line, self._in_data = b"", False
+        return empty
+
+    def _end_event(self, passing: list[bytes], last: bytes) -> None:
+        """Read the event that has ended. `last`: the part that the client has not got or lost."""
+        members, self._members = self._members, None
+        hides = members is not None and self._read(self._begun.strip(), members.found)
+        self._begun = b""
+        self._hidden = hides and self._hides and self._held_size <= MAX_HELD
+        if not self._hidden:
+            passing += [*self._held, last]
+        self._held, self._held_size = [], 0
+
+    def _hold(self, passing: list[bytes], part: bytes) -> None:
+        """Keep a part of an event until its end, unless the event is too long to be only usage."""
+        self._held_size += len(part)
+        if self._held_size <= MAX_HELD:
+            self._held.append(part)
+        else:
+            passing += [*self._held, part]
+            self._held = []

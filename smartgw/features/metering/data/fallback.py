@@ -1,0 +1,141 @@
+"""Which calls may go to another model server, and what a call remembers meanwhile (13.27)."""
+
+from typing import Final
+
+from smartgw.base.errors import Reason
+from smartgw.features.metering.data.held_body import MISSING, HeldBody
+from smartgw.features.metering.data.operations import TOKEN_COUNTS, CallFormat
+from smartgw.routing.rules.routed import DeployedCall
+from smartgw_hosts.http.heads import ResponseHead
+
+DECLINED: Final = frozenset((429, 503, 529))
+"""Statuses by which a model server says that it has not run a call."""
+MAX_ERROR_BODY: Final = 65_536
+"""Bytes of an error response that are saved while other servers are tried."""
+_STATEFUL_FIELDS: Final = ("store", "background", "previous_response_id", "conversation")
+
+
+def is_repeatable(call: CallFormat | None, target: bytes, body: HeldBody | None) -> bool:
+    """Return whether a POST is an inference call that neither stores nor reads state on its server.
+
+    Servers coerce values such as "true" and 1, so only `false` and `null` turn a field off.
+
+    Raises:
+        BadCall: one of the fields is too large to read.
+    """
+    if call is None or body is None:
+        return target.partition(b"?")[0] in TOKEN_COUNTS
+    if call.name == "responses" and body.value("store") is not False:
+        return False  # the Responses API stores by default
+    for name in _STATEFUL_FIELDS:
+        value = body.value(name)
+        if value is not MISSING and value is not None and value is not False:
+            return False
+    return True
+
+
+class SavedResponse:
+    """A model server's error response, which the client gets if no other server responds.
+
+    Attributes:
+        deployed: the deployment that sent it, None if the app is not a catalog.
+        host_id, cluster_id: the local host or the peer cluster that sent it. One of them is empty.
+    """
+
+    __slots__ = ("_body", "cluster_id", "deployed", "head", "host_id")
+
+    def __init__(
+        self, head: ResponseHead, deployed: DeployedCall | None, *, host_id: str, cluster_id: str
+    ) -> None:
+        self.head = head
+        self.deployed = deployed
+        self.host_id = host_id
+        self.cluster_id = cluster_id
+        self._body: bytearray | None = bytearray()
+
+    def feed(self, payload: bytes) -> None:
+        """Save more of the body. A body that is too large is discarded."""
+        if self._body is not None:
+            self._body += payload
+            if len(self._body) > MAX_ERROR_BODY:
+                self.discard_body()
+
+    def discard_body(self) -> None:
+        """Keep only the status and the headers."""
+        self._body = None
+
+    def render(self) -> tuple[ResponseHead, bytes]:
+        """Return the head, with the length of the saved body, and that body."""
+        head = self.head
+        body = bytes(self._body or b"")
+        head.length = len(body)
+        length = b"Content-Length: %d" % len(body)
+        # In place, because `head.marked` has the positions of other lines.
+        for index, line in enumerate(head.lines):
+            if line[:15].lower() == b"content-length:":
+                head.lines[index] = length
+                break
+        else:
+            head.lines.append(length)
+        return head, body
+
+
+class Fallback:
+    """The fallback state of one call of a model.
+
+    Attributes:
+        repeatable: another server may get the call after one has received it.
+        statuses: the statuses after which another server is tried.
+        count: how often the call has moved to another host, deployment or cluster.
+        left: the deployments that the call has moved away from.
+        revisits: the call has been given its one chance to return to servers that it has left.
+        failure: why the first deployment that had hosts could not be reached, or None.
+        saved: the last error response of a model server, or None.
+        reading: `saved` while its body is still arriving, else None.
+        replayed: `saved` is the response that the client gets.
+        reset: the error to report if a server dropped the call and no other server gets it.
+        reset_locally: that server was behind a host of this cluster.
+        declined: the response is an error after which the forwarding gateway falls back.
+        peer_declined: the last error response was such a response from a peer.
+    """
+
+    __slots__ = (
+        "count",
+        "declined",
+        "failure",
+        "left",
+        "peer_declined",
+        "reading",
+        "repeatable",
+        "replayed",
+        "reset",
+        "reset_locally",
+        "revisits",
+        "saved",
+        "statuses",
+    )
+
+    def __init__(self) -> None:
+        self.repeatable = False
+        self.statuses = DECLINED
+        self.count = 0
+        self.left: list[DeployedCall] = []
+        self.revisits = False
+        self.failure: Reason | None = None
+        self.saved: SavedResponse | None = None
+        self.reading: SavedResponse | None = None
+        self.replayed = False
+        self.reset: Reason | None = None
+        self.reset_locally = False
+        self.declined = False
+        self.peer_declined = False
+
+    def follows(self, reason: Reason) -> bool:
+        """Return whether another server is tried after one received the call and gave no response.
+
+        A server that shuts down closes its connections, so a reset counts as unreachable. A
+        malformed response counts as a 502.
+        """
+        if reason is Reason.UPSTREAM_MALFORMED:
+            return 502 in self.statuses
+        return reason is Reason.UPSTREAM_RESET

@@ -1,0 +1,769 @@
+"""Holds the bodies of calls, and reserves and settles what they cost (contract 14.10 to 14.17).
+
+A call is charged before the first attempt at a host of this cluster, and settled once, however many
+hosts it took.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
+
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason, counted, quoted_names
+from smartgw.base.fair_share import holder_of
+from smartgw.base.header_names import LINE_NAMES
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.cache_salt import remove_client_salts, takes_salt, with_salt
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.call_reports import ClientModelNames, model_in_body, report_call
+from smartgw.features.metering.data.caller_budgets import CallerBudgets
+from smartgw.features.metering.data.cap_limits import CapKey, CapLimits, fit_limits
+from smartgw.features.metering.data.cap_refusal import (
+    SHOULD_RETRY,
+    HeldRefusal,
+    corrected,
+    reported_limits,
+)
+from smartgw.features.metering.data.fallback import DECLINED, is_repeatable
+from smartgw.features.metering.data.held_body import STEP, HeldBody
+from smartgw.features.metering.data.layouts import PLAIN, RESPONSES
+from smartgw.features.metering.data.model_list import (
+    ModelListFilter,
+    is_model_list,
+    retrieved_model,
+)
+from smartgw.features.metering.data.models import Catalogues, content_type
+from smartgw.features.metering.data.operations import (
+    find_operation,
+    find_rewritten,
+    model_in,
+    paths_of,
+    takes_model,
+)
+from smartgw.features.metering.data.plan import CallPlan, fit_remaining, plan
+from smartgw.features.metering.data.provider_headers import (
+    remove_caller_account,
+    remove_provider_account,
+    request_uncompressed,
+)
+from smartgw.features.metering.data.requested_model import is_form, requested_model, with_model
+from smartgw.features.metering.data.stored_responses import (
+    StoredResponses,
+    deployment_of,
+    home_of,
+    stored_call_of,
+)
+from smartgw.features.metering.data.usage import UsageReader
+from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
+from smartgw.proxy.limits.budgets import Charged, identity_key
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.shared_counters import BROKEN
+from smartgw.proxy.limits.span import SECOND
+from smartgw.proxy.plugins.body import too_large
+from smartgw.proxy.upstreams import target_of
+from smartgw.routing.access_policy import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights
+from smartgw.routing.consumer import may_ask
+from smartgw.routing.model_catalogue import Catalogue
+from smartgw.transport.body_memory import BodyRoom
+from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction, Sent
+from smartgw.transport.headers import first_value
+from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+
+_MOST_KNOWN: Final = 16_384
+"""Callers whose budgets are kept, to be spared work."""
+_HTTP: Final[AppProtocol] = AppProtocol.HTTP
+_CONTINUE: Final = 100
+_REDIRECT: Final = 300
+_EVENTS: Final = b"text/event-stream"
+_BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
+_MAX_FIELDS: Final = 1_000
+"""Fields of a query. One with more could name anything."""
+_MAX_REFITS: Final = 3
+"""Further charges of one call, while concurrent calls keep taking what is left."""
+
+
+class CallMeter:
+    """Handles the calls of a process."""
+
+    def __init__(
+        self,
+        settings: "Settings",
+        handler: ExchangeHandler,
+        meter: Meter,
+        catalogues: Catalogues,
+        responses: StoredResponses,
+        go_on: Callable[[Exchange], None],
+    ) -> None:
+        """`go_on` continues a request that has waited to be charged."""
+        self._handler = handler
+        self._meter = meter
+        self._catalogues = catalogues
+        self._responses = responses
+        self._go_on = go_on
+        self._room = BodyRoom(settings.limits.held_bytes)
+        self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
+        self._model_names = ClientModelNames()
+        self._cap_limits = CapLimits()
+
+    def configure(self, settings: "Settings") -> None:
+        """Apply settings to new requests."""
+        self._room.limit = settings.limits.held_bytes
+
+    # ---- a request comes ----
+
+    def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
+        """Find out what a request costs. Returns as a filter does: a held body takes time."""
+        assert exchange.vhost is not None
+        terms = exchange.vhost.policy.terms
+        if terms is not None and terms.catalogue is not None:
+            answer = self._catalogues.answer(exchange, terms.catalogue)
+            if answer is not None:
+                return answer
+        call, request = self.foresee(exchange), exchange.request
+        if not isinstance(call, MeteredCall):
+            return call
+        exchange.call, terms = call, call.terms
+        call.paid = forwarded_operation(exchange.routed) == PAID
+        if terms.max_body is not None and max(request.length, exchange.received) > terms.max_body:
+            exchange.detail = too_large(terms.max_body)
+            return Reason.BODY_TOO_LARGE
+        if terms.llm is None:
+            return None
+        if exchange.mark is None:
+            remove_caller_account(exchange)
+            if (reason := _restrict_model_list(exchange, call)) is not None:
+                return reason
+        if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
+            return _bad(exchange, BadCall("`model` must be in the body, not in the query"))
+        stored = stored_call_of(call, request.method, request.target)
+        if stored is None and (target := _rewritten(exchange)) is not None:
+            stored = stored_call_of(call, request.method, target)
+        call.stored = stored
+        if stored is not None and stored.in_path:
+            reason = self._responses.resolve(exchange, stored, None)
+            if reason is not None or terms.catalogue is None:
+                return reason
+        needs_body = stored is not None or terms.catalogue is not None or _hides_model(exchange)
+        if call.format is None and not needs_body and not _renames(request, terms.llm):
+            _allow_fallback(exchange, call, "")
+            return None
+        coded = [line for line in request.lines if _name(line) == b"content-encoding"]
+        if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
+            exchange.detail = "send it without Content-Encoding"
+            return Reason.COMPRESSED_CALL
+        return self._hold(exchange, call)
+
+    def foresee(self, exchange: Exchange) -> MeteredCall | Reason | None:
+        """Return the call that a request is, without its body. None: it is free."""
+        assert exchange.vhost is not None
+        terms, consumer = exchange.vhost.policy.terms or OPEN, exchange.consumer
+        request = exchange.request
+        if terms.is_free and (consumer is None or consumer.budget is None):
+            return None
+        if terms.protocol is _HTTP:
+            return MeteredCall(terms, 1, consumer)
+        # A forward has the upstream's path, so its sender says which operation it is.
+        operation = forwarded_operation(exchange.routed)
+        if operation is None:
+            operation = find_operation(terms, request.method, request.target)
+        if operation is None:
+            exchange.detail = f"the app supports {paths_of(terms)}"
+            return Reason.UNKNOWN_OPERATION
+        named = model_in(terms, request.target)
+        target = _rewritten(exchange)
+        if target is not None:
+            operation = find_rewritten(terms, request.method, target, operation)
+            named = model_in(terms, target) or named
+        if named is not None and not may_ask(consumer, named):
+            return _forbidden_model(exchange, named)
+        return MeteredCall(terms, operation, consumer)
+
+    async def look(self, exchange: Exchange, call: MeteredCall) -> list[dict[str, object]] | None:
+        """Return what is left of the budgets of a call, None if nobody can say that."""
+        budgets = self._budgets(exchange, call).charge(0)
+        told = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
+        if not isinstance(told, Charged):
+            return None
+        return [
+            {"name": budget.key[0], **asdict(left)}
+            for budget, left in zip(budgets, told.left, strict=True)
+        ]
+
+    def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
+        """Begin to hold the body of a call."""
+        media_type = content_type(exchange.request)
+        is_json = call.format is not None or not is_form(media_type)
+        layout = PLAIN if call.format is None else call.format.layout
+        if call.stored is not None:
+            is_json = True
+            layout = RESPONSES
+        call.body = HeldBody(is_json=is_json, layout=layout, content_type=media_type)
+        call.holding = True
+        early, exchange.pending = exchange.pending or (), None
+        for part in early:
+            if (reason := self._take(exchange, call, part)) is not None:
+                return reason
+        if exchange.request_done:
+            return self._finish(exchange, call) if call.body.is_read else FilterAction.WAIT
+        if exchange.request.expect:
+            exchange.request.expect = False
+            exchange.downstream.send_interim(_continue())
+        exchange.downstream.resume_reading()
+        return FilterAction.WAIT
+
+    def body(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> bool:
+        """Take a part of a body. Return whether it is held, or the request was refused."""
+        most, routed = call.terms.max_body, exchange.routed
+        if call.holding and routed is not None and routed.most is not None:
+            most = routed.most if most is None else min(most, routed.most)
+        if most is not None and exchange.received > most:
+            self._handler.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(most))
+            return True
+        if call.holding:
+            reason = self._take(exchange, call, payload)
+            if reason is not None:
+                self._handler.give_up(exchange, reason, exchange.detail)
+        return call.holding
+
+    def body_end(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Continue a request whose whole body is held now, once all of it is read."""
+        if call.body is None or not call.body.is_read:
+            return
+        reason = self._finish(exchange, call)
+        if not exchange.stopped:
+            self._handler.run(exchange, self._handler.resume, reason)
+
+    def _take(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
+        """Hold a part of a body. A large body is read in steps, with other requests between."""
+        body = call.body
+        assert body is not None
+        was_read = body.is_read
+        body.feed(payload)
+        if body.size <= STEP:
+            return self._read(exchange, call, body)
+        if not body.is_read:
+            if was_read:
+                self._read_soon(exchange, call)
+            # Not behind the last part: nobody would notice that the client leaves.
+            if exchange.received < exchange.request.length:
+                exchange.downstream.pause_reading()
+        return self._take_room(exchange, call, body)
+
+    def _read_soon(self, exchange: Exchange, call: MeteredCall) -> None:
+        asyncio.get_running_loop().call_soon(self._handler.run, exchange, self._read_on, call)
+
+    def _read_on(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Do the next step of reading a large body."""
+        body = call.body
+        if body is None or exchange.stopped:
+            return
+        reason = self._read(exchange, call, body)
+        if reason is not None:
+            self._handler.give_up(exchange, reason, exchange.detail)
+        elif not body.is_read:
+            self._read_soon(exchange, call)
+        elif exchange.request_done:
+            self.body_end(exchange, call)
+        else:
+            exchange.downstream.resume_reading()
+
+    def _read(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+        try:
+            body.read_on()
+        except BadCall as error:
+            return _bad(exchange, error)
+        return self._take_room(exchange, call, body)
+
+    def _take_room(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+        more = body.memory - call.room
+        if more <= 0:
+            return None
+        if not self._room.take(holder_of(exchange.client), more, exchange.tenant):
+            exchange.reached = CapacityLimit.HELD_BYTES
+            return Reason.OVERLOADED
+        call.room += more
+        return None
+
+    def _finish(self, exchange: Exchange, call: MeteredCall) -> Reason | None:
+        """Decide what a call reserves, now that all of it is known."""
+        body, llm = call.body, call.terms.llm
+        assert body is not None
+        assert llm is not None
+        call.holding = False
+        exchange.pending, exchange.pending_size = body.parts, body.size
+        catalogue, consumer, asked = call.terms.catalogue, exchange.consumer, ""
+        try:
+            if body.size or call.format is not None:
+                body.finish()
+                call.model = model_in_body(body)
+            if call.stored is not None and not call.stored.in_path:
+                reason = self._responses.resolve(exchange, call.stored, body)
+                if reason is not None:
+                    return reason
+            is_limited = consumer is not None and consumer.is_limited
+            if catalogue is not None or is_limited or call.format is None:
+                default = llm.model if catalogue is None else catalogue.default
+                if (home := home_of(exchange)) is not None and home.model:
+                    default = home.model
+                asked = requested_model(body, body.content_type, default)
+                if catalogue is None:
+                    asked = llm.model or asked
+                if not may_ask(consumer, asked):
+                    return _forbidden_model(exchange, asked)
+            if catalogue is not None:
+                reason = self._choose(exchange, catalogue, asked)
+                if reason is not None:
+                    return reason
+                llm = self._catalogues.terms_for(exchange, catalogue, llm)
+                if call.format is not None:
+                    remove_client_salts(body)
+            _allow_fallback(exchange, call, asked)
+            self._plan(exchange, call, llm)
+        except BadCall as error:
+            return _bad(exchange, error)
+        return None
+
+    def _choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
+        """Choose the deployment of a call. For a stored response, only its home will do."""
+        home = home_of(exchange)
+        if home is None or exchange.mark is not None:
+            return self._catalogues.choose(exchange, catalogue, model)
+        found = deployment_of(catalogue, model, home)
+        return found if isinstance(found, Reason) else self._catalogues.pin(exchange, model, found)
+
+    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> None:
+        """Decide the reservation and the body changes under these settings. Raises BadCall."""
+        body = call.body
+        assert body is not None
+        call.llm = llm
+        if call.format is not None:
+            planned = plan(call.format, body, llm, call.most)
+            call.cap_key = _cap_key(exchange, call, llm) if planned.asks_cap else None
+            call.plan = self._fit_server(call, planned, llm)
+            call.units = call.plan.reserved
+            deployed = None if exchange.routed is None else exchange.routed.deployed
+            if deployed is not None and takes_salt(call.format):
+                call.cache_salt = deployed.cache_salt
+        elif body.size:
+            call.renamed = llm.model
+
+    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmTerms) -> CallPlan:
+        """Fit the gateway's cap to the limits that the deployment's servers have reported."""
+        key = call.cap_key
+        known = None if key is None else self._cap_limits.get(key, time.monotonic())
+        if known is None:
+            return planned
+        return fit_limits(
+            planned,
+            known,
+            llm.weights,
+            fingerprint=_fingerprint(call),
+            has_history=call.stored is not None and call.stored.client_id != "",
+            is_chat=call.format is not None and not call.format.cap,
+        )
+
+    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> bool:
+        """Return whether a call's cap was fitted to another deployment, or has to fit this one."""
+        before = call.cap_key
+        key = _cap_key(exchange, call, llm)
+        if before is None or before == key:
+            return False
+        now = time.monotonic()
+        return any(self._cap_limits.get(one, now) is not None for one in (before, key))
+
+    def _plan_again(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Replace the plan and the reservation of a call that has moved to another deployment.
+
+        Raises:
+            BadCall: the call is invalid under the settings of that deployment.
+        """
+        terms = call.terms
+        if terms.catalogue is None or terms.llm is None:
+            return
+        llm = self._catalogues.terms_for(exchange, terms.catalogue, terms.llm)
+        if llm == call.llm and not self._has_other_limits(exchange, call, llm):
+            return
+        if call.taken and call.charged is not None:
+            self._meter.settle(call.charged.budgets, -call.units, call.taken)
+        call.taken = 0
+        call.asked = False
+        call.refits = 0
+        call.corrections = 0
+        self._plan(exchange, call, llm)
+
+    # ---- before the first host ----
+
+    def reserve(self, exchange: Exchange, call: MeteredCall) -> bool:
+        """Charge a call before a host gets it. Return False if it waits, or was refused."""
+        if call.fallback is not None and call.fallback.left:
+            try:
+                self._plan_again(exchange, call)
+            except BadCall as error:
+                self._handler.give_up(exchange, _bad(exchange, error), str(error))
+                return False
+        if call.asked or call.paid:
+            return True
+        call.asked = True
+        most = call.most
+        if most is not None and call.units > most:
+            text = f"the request needs up to {_amount(call)}, but the limit is {most:,}"
+            if call.plan is not None and call.plan.cap is not None:
+                text += (
+                    f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
+                    f" or lower the output limit ({call.plan.cap:,} tokens)"
+                )
+            self._handler.give_up(exchange, Reason.OVER_BUDGET, text)
+            return False
+        known = self._budgets(exchange, call)
+        if not known.budgets:
+            return True
+        call.charged = known
+        return self._charge(exchange, call, known)
+
+    def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
+        told = self._meter.begin(budgets.charge(call.units), self._told, exchange)
+        return told is not None and self._judge(exchange, call, told[0], told[1])
+
+    def _budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
+        """Return the budgets of a caller. They are those of the app that it has asked for."""
+        consumer, vhost = exchange.consumer, exchange.vhost
+        assert vhost is not None
+        deployed = None if exchange.routed is None else exchange.routed.deployed
+        model = "" if deployed is None else deployed.model
+        caller = exchange.client if consumer is None else consumer.line
+        key = exchange.tenant, vhost.app_id, model, caller
+        known = self._known.get(key)
+        if known is None or (known.limits is not call.budget and known.limits != call.budget):
+            if len(self._known) >= _MOST_KNOWN:
+                self._known.clear()
+            word = identity_key(model) if model else "-"
+            known = CallerBudgets(
+                call.budget, vhost.app_id, exchange.caller_word, word, exchange.tenant
+            )
+            self._known[key] = known
+        return known
+
+    def _told(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
+        """Continue a call whose charge took time."""
+        call = exchange.call
+        assert call is not None
+        assert call.charged is not None
+        if exchange.stopped:
+            if not wait:
+                self._meter.settle(call.charged.budgets, -call.units, self._meter.now)
+        elif self._judge(exchange, call, wait, results):
+            self._handler.run(exchange, self._go_on)
+
+    def _judge(
+        self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
+    ) -> bool:
+        """Return whether the call may go on, by the numbers of its charge. If not, refuse it."""
+        assert call.charged is not None
+        if wait == BROKEN:
+            self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
+            return False
+        if exchange.limits is not None:
+            exchange.limits.budgets, exchange.limits.results = call.charged.policies, results
+            exchange.limits.counts_tokens = call.terms.llm is not None
+        if not wait:
+            call.taken = self._meter.now
+            return True
+        if _refit(call, call.charged, results):
+            self._meter.retract_refusal()
+            return self._charge(exchange, call, call.charged)
+        exchange.wait = -(-wait // SECOND)
+        exchange.detail = (
+            f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "
+            f"retry in {exchange.wait} s"
+        )
+        self._handler.give_up(exchange, Reason.RATE_LIMITED)
+        return False
+
+    # ---- the host's answer ----
+
+    def correct_cap(self, call: MeteredCall, refusal: HeldRefusal) -> bool:
+        """Learn from a complete error response. Return whether to send the call again (14.14)."""
+        assert call.plan is not None
+        assert call.cap_key is not None
+        planned = corrected(call.plan, refusal.body, call.corrections)
+        if planned is None:
+            return False
+        assert planned.cap is not None
+        fingerprint = _fingerprint(call)
+        self._cap_limits.learn(
+            call.cap_key,
+            reported_limits(refusal.body),
+            fingerprint=fingerprint,
+            cap=planned.cap,
+            now=time.monotonic(),
+        )
+        if fingerprint is not None:
+            # Only the client may repeat a write. Its next attempt gets the corrected cap.
+            if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
+                refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)
+            return False
+        call.plan = planned
+        call.corrections += 1
+        call.attempts -= 1
+        return True
+
+    def sanitize(self, exchange: Exchange, call: MeteredCall, head: ResponseHead) -> None:
+        """Remove what a model's host says about its account. A peer has done that already."""
+        if call.terms.llm is not None and exchange.forward is None:
+            remove_provider_account(exchange, head)
+
+    def answer(
+        self, exchange: Exchange, call: MeteredCall, head: ResponseHead, payload: bytes, done: bool
+    ) -> bytes:
+        """Handle the head and the first bytes of an answer. No other host gets the call after that.
+
+        Return the bytes that the client gets. `done`: these are the whole body.
+        """
+        self._release(exchange, call)
+        made = call.plan
+        if exchange.forward is None and call.format is not None:
+            kind = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
+            streamed = kind.strip().lower() == _EVENTS
+            hides = made is not None and made.hides_usage
+            call.usage = UsageReader(
+                call.format, streamed=streamed, hides=hides, clock=time.monotonic
+            )
+            if made is not None and made.asks_cap:
+                head.lines.append(b"X-Smartgw-Output-Cap: %d" % (made.cap or 0))
+            if hides and streamed and not done and head.length >= 0:
+                head.length = CHUNKED
+                head.lines = [line for line in head.lines if _name(line) != b"content-length"]
+        if exchange.forward is None and call.stored is not None:
+            self._responses.sign(exchange, call.stored, head, done=done)
+        if call.model_list is not None:
+            if head.status >= _REDIRECT or (done and not payload):
+                call.model_list = None
+            elif not done and head.length >= 0:
+                head.length = CHUNKED
+                head.lines = [line for line in head.lines if _name(line) != b"content-length"]
+        size = len(payload)
+        payload = call.passing(payload)
+        if done:
+            payload += call.ended()
+            if len(payload) != size and head.length >= 0:
+                head.length = len(payload)
+                head.lines = [_sized(line, head.length) for line in head.lines]
+        return payload
+
+    def settle(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Give back what a call did not use, or charge what it used more."""
+        self._release(exchange, call)
+        reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
+        if exchange.forward is not None and reached_peer:
+            call.attempts = 0  # the cluster that has it now charges it
+        elif _sender_falls_back(exchange, call):
+            call.attempts = 0  # only the attempt that answers is charged
+        change = call.settle(exchange.status)
+        if change and call.taken and call.charged is not None:
+            self._meter.settle(call.charged.budgets, change, call.taken)
+        if call.terms.llm is not None:
+            call.report = report_call(
+                exchange, call, self._model_names, now=time.monotonic(), wall=time.time()
+            )
+
+    def _release(self, exchange: Exchange, call: MeteredCall) -> None:
+        """Forget the body of a call."""
+        body, call.body = call.body, None
+        if body is not None:
+            self._room.give_back(holder_of(exchange.client), call.room, exchange.tenant)
+
+
+def for_host(
+    call: MeteredCall, request: RequestHead, pending: list[bytes] | None
+) -> tuple[RequestHead, list[bytes] | None]:
+    """Return the head and the body of a call as its host gets them (14.14)."""
+    call.attempts += 1
+    stored = call.stored
+    if call.body is None and stored is None:
+        return request, pending
+    lines = list(request.lines)
+    if call.plan is not None or stored is not None:
+        # The gateway has to read the usage and the ids in the response.
+        lines = [line for line in lines if _name(line) != b"accept-encoding"]
+        lines.append(b"Accept-Encoding: identity")
+    target = request.target if stored is None else stored.upstream_target(request.target)
+    head = request.again(request.method, target, request.authority, lines)
+    if call.body is not None and call.body.size:
+        # Read as a URL-encoded form or as UTF-7, a JSON string could contain any other field.
+        lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
+        lines.append(b"Content-Type: " + call.body.type_as_read)
+        pending = _body_for_host(call, call.body, request.target)
+        if call.cache_salt:
+            pending, salt_line = with_salt(pending, call.cache_salt)
+            lines.append(salt_line)
+        size = sum(map(len, pending))
+        head.lines = [_sized(line, size) for line in lines]
+        if head.length != CHUNKED:
+            head.length = size
+    return head, pending
+
+
+def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
+    changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
+    if call.plan is not None:
+        changes.update(call.plan.changes)
+    elif call.renamed is not None:
+        if not changes:
+            return with_model(body, call.renamed, add=takes_model(target))
+        changes["model"] = call.renamed
+    return body.changed(changes) if changes else body.parts
+
+
+def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> CapKey:
+    assert exchange.vhost is not None
+    deployed = None if exchange.routed is None else exchange.routed.deployed
+    return CapKey(
+        tenant=exchange.tenant,
+        app_id=exchange.vhost.app_id,
+        caller=exchange.client if exchange.consumer is None else exchange.consumer.line,
+        deployed_app_id="" if deployed is None else deployed.app_id,
+        deployment_id="" if deployed is None else deployed.deployment_id,
+        model=(llm.model or call.model)[:MAX_TEXT],
+    )
+
+
+def _fingerprint(call: MeteredCall) -> int | None:
+    """Return a value that recognizes a client's retry, or None if the gateway may retry itself."""
+    assert call.fallback is not None
+    assert call.body is not None
+    if call.fallback.repeatable:
+        return None
+    return hash((call.body.size, "" if call.stored is None else call.stored.client_id))
+
+
+def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:
+    """Lower the gateway's cap after a refused charge. Return whether to charge again (14.14)."""
+    planned = call.plan
+    llm = call.llm
+    if planned is None or llm is None or not planned.asks_cap or call.refits >= _MAX_REFITS:
+        return False
+    fitted = fit_remaining(
+        planned,
+        llm.weights,
+        day=budgets.remaining(results, refills=False),
+        minute=budgets.remaining(results, refills=True),
+    )
+    if fitted is None:
+        return False
+    call.refits += 1
+    call.plan = fitted
+    call.units = fitted.reserved
+    return True
+
+
+def _renames(request: RequestHead, llm: LlmTerms) -> bool:
+    """Return whether `llm.model` has to be put into a body with a fixed price (14.14)."""
+    if llm.model is None or request.length == 0:
+        return False
+    media_type = content_type(request).partition(b";")[0].strip().lower()
+    # curl sends JSON as a URL-encoded form unless it is told otherwise.
+    mislabeled = media_type in (b"", b"application/x-www-form-urlencoded")
+    if mislabeled:
+        return takes_model(request.target)
+    return media_type == b"application/json" or is_form(media_type)
+
+
+def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
+    """Decide after which failures another server may get a call (13.27). Raises BadCall."""
+    fallback = call.fallback
+    catalogue = call.terms.catalogue
+    request = exchange.request
+    assert fallback is not None
+    if request.method == b"POST":
+        fallback.repeatable = is_repeatable(call.format, request.target, call.body)
+    if catalogue is not None and model in catalogue.fallback_on:
+        fallback.statuses = DECLINED.union(catalogue.fallback_on[model])
+
+
+def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
+    """Return whether a forwarded call has failed so that its sender tries another server."""
+    fallback = call.fallback
+    if fallback is None or exchange.mark is None or call.terms.catalogue is None:
+        return False
+    if exchange.reason is None:
+        return fallback.declined
+    return fallback.repeatable and exchange.status >= 500 and fallback.follows(exchange.reason)
+
+
+def _name(line: bytes) -> bytes:
+    return line.partition(b":")[0].lower()
+
+
+def _sized(line: bytes, size: int) -> bytes:
+    """Return a field line, with this number if it is Content-Length."""
+    return b"Content-Length: %d" % size if _name(line) == b"content-length" else line
+
+
+def _bad(exchange: Exchange, error: BadCall) -> Reason:
+    """Leave what is wrong in a call for its error."""
+    assert exchange.call is not None
+    exchange.call.pointer, exchange.detail = error.pointer, str(error)
+    return Reason.BAD_CALL
+
+
+def _amount(call: MeteredCall) -> str:
+    """Return what a call reserves, in tokens if a token costs one unit."""
+    llm = call.llm
+    in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
+    return counted(call.units, "token" if in_tokens else "unit")
+
+
+def _forbidden_model(exchange: Exchange, model: str) -> Reason:
+    assert exchange.consumer is not None
+    allowed = quoted_names(exchange.consumer.models)
+    exchange.detail = f"the API key may use {allowed}, but not '{model[:MAX_TEXT]}'"
+    return Reason.NOT_ALLOWED
+
+
+def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None:
+    """Hide the host's other models from a key that may use only some (14.9)."""
+    consumer = exchange.consumer
+    if consumer is None or not consumer.is_limited:
+        return None
+    request = exchange.request
+    model = retrieved_model(request.method, request.target)
+    if model is not None and not may_ask(consumer, model):
+        exchange.detail = f"the API key may use {quoted_names(consumer.models)}"
+        return Reason.MODEL_NOT_FOUND
+    if is_model_list(request.method, request.target):
+        call.model_list = ModelListFilter(consumer)
+        request_uncompressed(exchange)
+    return None
+
+
+def _rewritten(exchange: Exchange) -> bytes | None:
+    """Return the target that the upstream gets, or None if it is the client's."""
+    return None if exchange.routed is None else target_of(exchange, exchange.routed)
+
+
+def _names_model(target: bytes) -> bool:
+    """Return whether a query has a field `model`, by any spelling."""
+    query = target.partition(b"?")[2]
+    fields = query.replace(b";", b"&").split(b"&", _MAX_FIELDS)
+    if len(fields) > _MAX_FIELDS:
+        return True
+    return any(unquote_to_bytes(each.partition(b"=")[0]).lower() == b"model" for each in fields)
+
+
+def _hides_model(exchange: Exchange) -> bool:
+    """Return whether a body with a fixed price has to be read for its model (14.9)."""
+    consumer = exchange.consumer
+    return consumer is not None and consumer.is_limited and exchange.request.length != 0
+
+
+def _continue() -> ResponseHead:
+    """Return the response by which a client that waits for it sends its body."""
+    head = ResponseHead()
+    head.status, head.phrase, head.lines = _CONTINUE, b" Continue", []
+    return head

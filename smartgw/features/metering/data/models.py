@@ -1,0 +1,251 @@
+"""Finds the deployment that serves a call of a catalogue (contract 13.16 to 13.19)."""
+
+import json
+import random
+import secrets
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Protocol
+from urllib.parse import quote, unquote, unquote_to_bytes
+
+from smartgw.base.errors import MAX_NAMED, Reason, quoted_names
+from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns
+from smartgw.features.metering.data.salts import salts_of
+from smartgw.routing.access_policy import LLM_GAP, LlmTerms, override_llm
+from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.consumer import Consumer, may_ask
+from smartgw.routing.model_catalogue import (
+    Candidate,
+    Catalogue,
+    Deployment,
+    Standing,
+    candidates,
+    listed,
+)
+from smartgw.routing.policy import AppState
+from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
+from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.upstream.pool import Pools
+from smartgw_hosts.guard import DEPLOYMENT_FIELD
+from smartgw_hosts.http.heads import RequestHead
+from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
+from smartgw_hosts.protocol.ids import check_id
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+
+_MODELS: Final = b"/v1/models"
+_JSON: Final = (b"Content-Type: application/json",)
+
+
+class Routes(Protocol):
+    """What the router knows: see there."""
+
+    snapshot: Snapshot
+    view: ClusterView
+    pools: Pools
+    cooldowns: Cooldowns
+
+
+class Catalogues:
+    """Chooses deployments for the calls of this process.
+
+    Attributes:
+        identity: the cluster's, by which it makes the salts.
+    """
+
+    def __init__(self, settings: "Settings", router: Routes) -> None:
+        self._router = router
+        self.identity: Identity | None = None
+        # Without the cluster's, salts differ between processes, but still keep tenants apart.
+        self._process_identity = Identity.from_seed(secrets.token_bytes(SEED_BYTES))
+        self.configure(settings)
+
+    def configure(self, settings: "Settings") -> None:
+        """Apply settings to new requests."""
+        names = settings.proxy.cache_salt_field, settings.proxy.media_salt_field
+        self._salt_names = tuple(name.encode() for name in names)
+
+    def answer(self, exchange: Exchange, catalogue: Catalogue) -> Reason | FilterAction | None:
+        """Answer a request for the models of a catalogue. Return None for any other request.
+
+        It makes no difference whether hosts are up.
+        """
+        request, vhost = exchange.request, exchange.vhost
+        assert vhost is not None
+        path = request.target.partition(b"?")[0]
+        if request.method not in (b"GET", b"HEAD") or not path.startswith(_MODELS):
+            return None
+        app_id, rest = vhost.app_id, path[len(_MODELS) :]
+        found: object
+        if not rest:
+            names = _allowed(catalogue, exchange.consumer)
+            found = {"object": "list", "data": [listed(app_id, name) for name in names]}
+        elif rest[:1] != b"/":
+            return None
+        else:
+            name = unquote_to_bytes(rest[1:]).decode(errors="replace")
+            if name not in catalogue.models or not may_ask(exchange.consumer, name):
+                exchange.detail = _available(catalogue, exchange.consumer)
+                return Reason.MODEL_NOT_FOUND
+            found = listed(app_id, name)
+        routed = exchange.routed = exchange.routed or Routed(None, ())
+        body = json.dumps(found, ensure_ascii=False).encode() + b"\n"
+        routed.answer = PluginAnswer(200, _JSON, body)
+        return FilterAction.REPLY
+
+    def choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
+        """Choose the deployment for a call of a model. Return why there is none, or None."""
+        routed = exchange.routed = exchange.routed or Routed(None, ())
+        if routed.deployed is not None:  # a peer has chosen
+            routed.deployed.model = model
+            return None
+        deployments = catalogue.models.get(model)
+        if deployments is None:
+            exchange.detail = _available(catalogue, exchange.consumer)
+            return Reason.MODEL_NOT_FOUND
+        view = self._router.view
+        standings = self._standings(deployments)
+        peers = bool(view.peers) and view.failover
+        order = candidates(deployments, standings, random.random, peers=peers)
+        if not order:
+            return Reason.SATURATED if Standing.FULL in standings.values() else Reason.NO_UPSTREAM
+        assert exchange.vhost is not None
+        first, *others = self._postpone_cooling(
+            exchange.vhost.app_id, model, exchange.caller, order
+        )
+        first.others = others
+        routed.deployed = first
+        return None
+
+    def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
+        """Give a call to this deployment and no other. Return why that is impossible, or None."""
+        app = self._router.snapshot.app(deployment.app_id)
+        if app is None or app.policy.state is not AppState.ACTIVE:
+            return Reason.NO_UPSTREAM
+        assert exchange.vhost is not None
+        app_id = exchange.vhost.app_id
+        salts = salts_of(self.identity or self._process_identity, app_id)
+        routed = exchange.routed = exchange.routed or Routed(None, ())
+        routed.deployed = self._deployed(app_id, model, deployment, salts)
+        return None
+
+    def _postpone_cooling(
+        self, catalogue_id: str, model: str, caller: str, order: Sequence[Candidate]
+    ) -> list[DeployedCall]:
+        """Return the attempts for these candidates, with servers that are cooling down last."""
+        router = self._router
+        salts = salts_of(self.identity or self._process_identity, catalogue_id)
+        now = router.pools.loop.time()
+        ready: list[DeployedCall] = []
+        last_resort: list[DeployedCall] = []
+
+        def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
+            deployed = self._deployed(catalogue_id, model, candidate.deployment, salts)
+            deployed.local = not candidate.remote
+            deployed.remote = candidate.remote
+            deployed.skipped = skipped
+            return deployed
+
+        for candidate in order:
+            deployment = candidate.deployment
+            key = CooldownKey(
+                catalogue_id, model, deployment.deployment_id, candidate.remote, caller
+            )
+            cooling = router.cooldowns.active(key, now)
+            others = self._servers(candidate) - cooling if cooling else frozenset()
+            if others or not cooling:
+                ready.append(attempt(candidate, skipped=cooling))
+            if cooling:
+                last_resort.append(attempt(candidate, skipped=others))
+        return ready + last_resort
+
+    def _servers(self, candidate: Candidate) -> frozenset[str]:
+        """Return the ids of a candidate's hosts or peer clusters."""
+        if candidate.remote:
+            return frozenset(self._router.view.peers)
+        vhost = self._router.snapshot.app(candidate.deployment.app_id)
+        return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
+
+    def terms_for(self, exchange: Exchange, catalogue: Catalogue, terms: LlmTerms) -> LlmTerms:
+        """Return the settings for a call's present deployment, with the model name for its server.
+
+        That name comes from the deployment, else from its app, else from the catalog.
+        """
+        assert exchange.routed is not None
+        deployed = exchange.routed.deployed
+        assert deployed is not None
+        app = self._router.snapshot.app(deployed.app_id)
+        named = None if app is None or app.policy.terms is None else app.policy.terms.llm
+        model = None if named is None else named.model
+        # A call for the default names none, and a host's own default may be another tenant's.
+        terms = replace(terms, model=model or terms.model or deployed.model)
+        for one in catalogue.models.get(deployed.model, ()):
+            if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
+                return override_llm(terms, one.llm)
+        return terms
+
+    def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
+        """Take over the choice of the peer that has forwarded a call.
+
+        `told` is the value of `x-smartgw-deployment`: its id, two salts and the catalogue.
+        """
+        deployment_id, *words = told.decode("latin-1").split(" ")
+        deployment = Deployment(check_id("deployment", deployment_id), mark.app_id)
+        catalogue_id = unquote(words[2]) if len(words) > 2 else ""
+        exchange.gap = exchange.gap or LLM_GAP
+        exchange.routed = Routed(None, ())
+        exchange.routed.deployed = self._deployed(catalogue_id, "", deployment, words[:2])
+
+    def _deployed(
+        self, catalogue_id: str, model: str, deployment: Deployment, salts: Sequence[str]
+    ) -> DeployedCall:
+        field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment.deployment_id.encode())
+        values = [salt.encode() for salt in salts]
+        lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
+        link_line = b" ".join((field, *values, quote(catalogue_id).encode()))
+        deployed = DeployedCall(
+            *(catalogue_id, model, deployment.app_id, deployment.deployment_id),
+            *([field, *lines], link_line),
+        )
+        deployed.cache_salt = salts[0] if salts else ""
+        return deployed
+
+    def _standings(self, deployments: Sequence[Deployment]) -> dict[str, Standing]:
+        """Return the state of the local hosts of each active app that may get calls."""
+        standings = {}
+        for one in deployments:
+            vhost = self._router.snapshot.app(one.app_id) if one.weight else None
+            if vhost is not None and vhost.policy.state is AppState.ACTIVE:
+                standings[one.app_id] = self._standing(vhost)
+        return standings
+
+    def _standing(self, vhost: VirtualHost) -> Standing:
+        full = False
+        for host in vhost.hosts:
+            pool = self._router.pools.link(host)
+            if not pool.is_out():
+                return Standing.SERVING
+            full = full or not pool.fault
+        return Standing.FULL if full else Standing.AWAY
+
+
+def _allowed(catalogue: Catalogue, consumer: Consumer | None) -> Iterator[str]:
+    return (name for name in catalogue.models if may_ask(consumer, name))
+
+
+def _available(catalogue: Catalogue, consumer: Consumer | None) -> str:
+    """Return the error detail for an unknown model. It is the same for every name (13.16)."""
+    names = list(islice(_allowed(catalogue, consumer), MAX_NAMED + 1))
+    if not names:
+        return "no models are available to this caller"
+    return f"choose one of {quoted_names(names)} (see GET /v1/models)"
+
+
+def content_type(request: RequestHead) -> bytes:
+    """Return the Content-Type of a call."""
+    pairs = [line.partition(b":") for line in request.lines]
+    return b", ".join(value for name, _, value in pairs if name.lower() == b"content-type")

@@ -1,0 +1,224 @@
+"""Decides what a call of a model reserves, and what the host is asked for (14.12 to 14.15)."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from smartgw.features.metering.data.body_reader import TEMPLATE_TOKENS, BadCall
+from smartgw.features.metering.data.held_body import MISSING, HeldBody
+from smartgw.features.metering.data.layouts import (
+    ANSWER_COUNTS,
+    OPTION_GROUPS,
+    OUTPUT_LIMITS,
+    OUTPUT_MINIMUMS,
+)
+from smartgw.features.metering.data.operations import CallFormat
+from smartgw.routing.access_policy import CAPS, LlmTerms, TokenWeights
+
+ANSWERS: Final = range(1, 129)
+"""Answers that a call may ask for."""
+_COMPLETION: Final = 16
+"""Tokens of output that hosts give to `completions` without a cap."""
+_USEFUL_CAP: Final = 256
+"""Tokens below which a call waits for its budget to refill, instead of getting a shorter answer."""
+_THOUSANDTHS: Final = 1_000
+_MAX_SHOWN: Final = 24
+_INPUT_TOKENS: Final = 3
+"""Special tokens that an engine adds to each input of a batch."""
+_RANGES: Final = {
+    **dict.fromkeys(OUTPUT_LIMITS, CAPS),
+    **dict.fromkeys(OUTPUT_MINIMUMS, range(CAPS.stop)),
+    **dict.fromkeys(ANSWER_COUNTS, ANSWERS),
+}
+"""Valid values of the fields that decide the amount of output. Engines read -1 as unlimited."""
+_OUTPUT_FIELDS: Final = frozenset(name.encode() for name in (*_RANGES, *OPTION_GROUPS))
+
+
+@dataclass(frozen=True, slots=True)
+class CallPlan:
+    """What a call reserves, and how it is changed for the host.
+
+    Attributes:
+        prompt: tokens of the prompt at most.
+        cap: tokens of each answer at most, None if the format has no output.
+        reserved: units.
+        changes: members that the host gets instead of the client's.
+        asks_cap: the cap is the gateway's.
+        hides_usage: the client has not asked for the usage that the host is asked for.
+        answers: how many answers the host generates, for all prompts together.
+        cap_field: the field that has the gateway's cap, empty if the cap is the client's.
+        min_cap: the lowest value to which the gateway may reduce its cap.
+    """
+
+    prompt: int
+    cap: int | None
+    reserved: int
+    changes: Mapping[str, object] = field(default_factory=dict)
+    asks_cap: bool = False
+    hides_usage: bool = False
+    answers: int = 1
+    cap_field: str = ""
+    min_cap: int = 1
+
+
+def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
+    """Return the units that tokens cost. `cached` is a part of `prompt`."""
+    thousandths = (
+        (prompt - cached) * weights.input + cached * weights.cached + output * weights.output
+    )
+    return max(1, -(-thousandths // _THOUSANDTHS))
+
+
+def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) -> CallPlan:
+    """Return the plan of a call. `most`: the units that any call may reserve, or None.
+
+    Raises BadCall. A call with a cap of its own may need more than `most`.
+    """
+    changes: dict[str, object] = {}
+    weights = terms.weights
+    inputs = max(1, sum(map(body.entries, call.batch)))
+    prompt = body.prompt(terms)
+    if inputs > 1:
+        prompt += _batch_overhead(call, body, terms, inputs)
+    if terms.model is not None and body.value("model") != terms.model:
+        changes["model"] = terms.model
+    hides = _asks_usage(call, body, changes)
+    if not call.caps:
+        return CallPlan(prompt, None, cost(weights, prompt, 0, 0), changes)
+    caps: list[int] = []
+    # An engine may ignore the fields of other engines, so these can only raise the reservation.
+    other_limit = 0
+    per_input = 1
+    for path, name, value in _output_fields(body):
+        may_be_zero = call.allows_zero_cap and path in call.caps
+        number = _whole(path, value, range(CAPS.stop) if may_be_zero else _RANGES[name])
+        if name in ANSWER_COUNTS:
+            per_input = max(per_input, number)
+        elif path in call.caps:
+            caps.append(number)
+        else:
+            other_limit = max(other_limit, number)
+    answers = inputs * per_input
+    cap_field = ""
+    if any(caps):
+        cap = max(*caps, other_limit)
+    else:
+        # Ollama reads a cap of 0 as unlimited, so that cap reserves the app's default output.
+        cap = _COMPLETION if call.name == "completions" and not caps else terms.output
+        if most is not None:
+            cap = _affordable(weights, prompt, answers, cap, most)
+        cap = max(1, cap, other_limit)
+    if not caps:
+        cap_field = call.cap or terms.cap
+        changes[cap_field] = cap
+    reserved = cost(weights, prompt, 0, cap * answers)
+    return CallPlan(
+        prompt,
+        cap,
+        reserved,
+        changes,
+        asks_cap=not caps,
+        hides_usage=hides,
+        answers=answers,
+        cap_field=cap_field,
+        min_cap=max(1, other_limit),
+    )
+
+
+def with_cap(planned: CallPlan, cap: int) -> CallPlan:
+    """Return a plan with a lower value for the gateway's cap, and the same reservation."""
+    return replace(planned, cap=cap, changes={**planned.changes, planned.cap_field: cap})
+
+
+def with_reserved_cap(planned: CallPlan, cap: int, weights: TokenWeights) -> CallPlan:
+    """Return a plan with a lower value for the gateway's cap, and the reservation for that cap."""
+    reserved = cost(weights, planned.prompt, 0, cap * planned.answers)
+    return replace(with_cap(planned, cap), reserved=reserved)
+
+
+def fit_remaining(
+    planned: CallPlan, weights: TokenWeights, *, day: int | None, minute: int | None
+) -> CallPlan | None:
+    """Return a plan whose cap fits what is left of the budgets, or None if no lower cap helps.
+
+    Args:
+        planned: a plan with the gateway's cap, whose reservation was refused.
+        day: the units left of the daily budget, or None without one.
+        minute: the units left in the emptiest bucket, or None without one.
+    """
+    cap = planned.cap
+    assert cap is not None
+    if day is not None:
+        cap = _affordable(weights, planned.prompt, planned.answers, cap, day)
+    if minute is not None:
+        # A bucket refills constantly. If any cap were good enough, a caller above its rate would
+        # get answers of a few tokens and never see a 429.
+        lower = _affordable(weights, planned.prompt, planned.answers, cap, minute)
+        if lower >= max(planned.min_cap, min(_USEFUL_CAP, cap // 4)):
+            cap = lower
+    if cap < planned.min_cap or cap == planned.cap:
+        return None
+    return with_reserved_cap(planned, cap, weights)
+
+
+def _affordable(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:
+    """Return the highest cap up to `cap` that costs at most `units`. It may be 0 or less."""
+    price = answers * weights.output
+    if not price:
+        return cap
+    return min(cap, (units * _THOUSANDTHS - prompt * weights.input) // price)
+
+
+def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmTerms, inputs: int) -> int:
+    """Return the tokens that repeat for each input, beyond the allowance for a template."""
+    repeated = 0
+    if body.entries(call.query) == 1:
+        repeated = -(-body.size_of(call.query) * _THOUSANDTHS // terms.bytes_per_token)
+    return max(0, inputs * _INPUT_TOKENS + (inputs - 1) * repeated - TEMPLATE_TOKENS)
+
+
+def _output_fields(body: HeldBody) -> list[tuple[str, str, object]]:
+    """Return the path, name and value of each field that decides the amount of output."""
+    found: list[tuple[str, str, object]] = []
+    for name in body.present(_OUTPUT_FIELDS):
+        value = body.value(name)
+        if name in _RANGES:
+            found.append((name, name, value))
+        elif isinstance(value, dict):
+            found += [(f"{name}/{key}", key, value[key]) for key in _RANGES if key in value]
+    return [each for each in found if each[2] is not None]
+
+
+def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) -> bool:
+    """Have a stream tell its usage. Return whether the client has not asked for that."""
+    streams, options = body.value("stream"), body.value("stream_options")
+    if streams is not MISSING and streams is not None and type(streams) is not bool:
+        raise BadCall(f"`stream` must be true or false, but is {_described(streams)}", "/stream")
+    if options is MISSING or options is None:
+        options = {}
+    if not isinstance(options, dict):
+        text = f"`stream_options` must be an object, but is {_described(options)}"
+        raise BadCall(text, "/stream_options")
+    if not call.asks_usage or streams is not True or options.get("include_usage") is True:
+        return False
+    changes["stream_options"] = {**options, "include_usage": True}
+    return True
+
+
+def _whole(path: str, value: object, allowed: range) -> int:
+    """Return the value of the field at `path`. Raises BadCall unless it is an allowed integer."""
+    if type(value) is not int or value not in allowed:
+        text = f"`{path}` must be an integer between {allowed[0]} and {allowed[-1]:,}"
+        raise BadCall(f"{text}, but is {_described(value)}", f"/{path}")
+    return value
+
+
+def _described(value: object) -> str:
+    """Describe a JSON value for an error. Text is not repeated, because errors are logged."""
+    if isinstance(value, str):
+        return "a string"
+    if isinstance(value, list | dict):
+        return "an array" if isinstance(value, list) else "an object"
+    text = json.dumps(value)
+    return text if len(text) <= _MAX_SHOWN else f"a number with {len(text):,} characters"

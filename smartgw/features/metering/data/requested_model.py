@@ -1,0 +1,158 @@
+"""Reads which model a call asks for (contract 13.15).
+
+All that two readers could read differently is refused. Otherwise a host might serve a model that
+the caller may not use.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.held_body import HeldBody
+from smartgw_hosts.protocol.ids import check_text
+
+MAX_PARTS: Final = 1_000
+"""Of a form."""
+_MAX_HEAD: Final = 8_192
+"""Bytes of the header fields of a part."""
+_POINTER: Final = "/model"
+
+_UNCHANGED: Final = (b"7bit", b"8bit", b"binary")
+"""Transfer encodings that change no byte (RFC 2045 6.2)."""
+
+_OTHER_PARAMETERS = rb'(?:[ \t]*;[ \t]*[\w-]+=(?:[\w.+/-]+|"[\w.+/ -]*"))*'
+_BOUNDARY = rb"[0-9A-Za-z'()+_,./:=?*-]"
+_FORM = re.compile(
+    rb'multipart/form-data%b[ \t]*;[ \t]*boundary=(?:(%b{1,70})|"((?:%b| ){0,69}%b)")%b[ \t;]*\Z'
+    % (_OTHER_PARAMETERS, _BOUNDARY, _BOUNDARY, _BOUNDARY, _OTHER_PARAMETERS),
+    re.IGNORECASE,
+)
+_BOUNDARY_NAME = re.compile(rb"boundary", re.IGNORECASE)
+_OTHER_CHARSET = re.compile(
+    rb'charset="?+(?!(?:utf-?8|(?:us-)?ascii|iso-8859-1|latin-?1|windows-1252)\b)', re.IGNORECASE
+)
+"""In a character set such as UTF-16 or UTF-7, a host would read other names than the gateway."""
+_FIELD = re.compile(rb"([!-9;-~]+):[ \t]*([\t -~\x80-\xff]*)\Z")
+_PARAMETER = rb'[ \t]*;[ \t]*([!-:<>-~]+)=(?:"((?:[^"\\]|\\.)*)"|([^";\\ \t]+))'
+_PARAMETERS = re.compile(_PARAMETER)
+_DISPOSITION = re.compile(rb"form-data((?:%b)*)[ \t]*\Z" % _PARAMETER, re.IGNORECASE)
+
+
+def requested_model(call: HeldBody, content_type: bytes, default: str | None) -> str:
+    """Return the model that a call names, or the default. Raises BadCall."""
+    if not call.size:
+        return _checked(default)
+    if is_form(content_type):
+        return _model_of_form(b"".join(call.parts), content_type, default)
+    named = [name for name in call.names if name.lower() == "model"]
+    if not named:
+        return _checked(default)
+    if named != ["model"]:
+        raise BadCall("`model` must appear once, in lowercase", _POINTER)
+    return _checked(call.value("model"))
+
+
+def is_form(content_type: bytes) -> bool:
+    """Return whether a body with this Content-Type is a form with parts (RFC 7578)."""
+    return content_type.partition(b";")[0].strip(b" \t").lower() == b"multipart/form-data"
+
+
+def with_model(call: HeldBody, model: str, *, add: bool) -> list[bytes]:
+    """Return a body that `requested_model` has accepted, with another model in it.
+
+    Args:
+        add: add the field if the body does not have it.
+    """
+    if not is_form(call.content_type):
+        return call.changed({"model": model}) if add or "model" in call.names else call.parts
+    body = b"".join(call.parts)
+    delimiter = _delimiter(call.content_type)
+    for part in _parts(body, delimiter):
+        if part.name == b"model":
+            return call.spliced(part.start, part.end, model.encode())
+    if not add:
+        return call.parts
+    first = body.find(delimiter)
+    field = b'%b\r\nContent-Disposition: form-data; name="model"\r\n\r\n%b\r\n'
+    return call.spliced(first, first, field % (delimiter, model.encode()))
+
+
+def _delimiter(content_type: bytes) -> bytes:
+    """Return the line that separates the parts of a form. Raises BadCall."""
+    found = _FORM.match(content_type.strip(b" \t"))
+    if found is not None:
+        group = 1 if found[1] else 2
+        rest = found.string[: found.start(group)] + found.string[found.end(group) :]
+        # Some parsers search for "boundary" anywhere in the header.
+        if len(_BOUNDARY_NAME.findall(rest)) == 1 and not _OTHER_CHARSET.search(rest):
+            return b"--" + found[group]
+    raise BadCall("the Content-Type header has no valid multipart boundary")
+
+
+def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str:
+    parts = _parts(body, _delimiter(content_type))
+    named = [part for part in parts if part.name.lower() == b"model"]
+    if not named:
+        return _checked(default)
+    if len(named) > 1 or named[0].is_file or named[0].name != b"model":
+        raise BadCall("`model` must appear once, in lowercase, and not as a file", _POINTER)
+    return _checked(body[named[0].start : named[0].end].decode(errors="surrogateescape"))
+
+
+def _checked(name: object) -> str:
+    if name is None:
+        raise BadCall("`model` is required", _POINTER)
+    try:
+        return check_text("`model`", name)
+    except ValueError as error:
+        raise BadCall(str(error), _POINTER) from None
+
+
+class _Part(NamedTuple):
+    """A part of a form. `start` and `end` are the places of its value in the body."""
+
+    name: bytes
+    is_file: bool
+    start: int
+    end: int
+
+
+def _parts(body: bytes, delimiter: bytes) -> Iterator[_Part]:
+    """Yield the parts of a form (RFC 2046 5.1). `delimiter` may stand between them only."""
+    # Some clients write a line break before every delimiter, including the first.
+    at = 2 if body.startswith(b"\r\n") else 0
+    if not body.startswith(delimiter, at):
+        at = -1
+    for _ in range(MAX_PARTS):
+        if at < 0:
+            break
+        start = at + len(delimiter)
+        if body[start : start + 7] in (b"--", b"--\n", b"--\r\n", b"--\r\n\r\n"):
+            return
+        at = body.find(delimiter, start)
+        split = body.find(b"\r\n\r\n", start, start + _MAX_HEAD)
+        if not start < split <= at - 6 or not body.startswith(b"\r\n", start):
+            break
+        described = _described(body[start + 2 : split])
+        if described is None or body[at - 2 : at] != b"\r\n":
+            break
+        yield _Part(*described, split + 4, at - 2)
+    raise BadCall("the multipart form is malformed")
+
+
+def _described(head: bytes) -> tuple[bytes, bool] | None:
+    """Return the name of a part and whether it is a file (RFC 7578 4.2), or None if unclear."""
+    fields = [_FIELD.match(line) for line in head.split(b"\r\n")]
+    values = {found[1].lower(): found[2] for found in fields if found is not None}
+    found = _DISPOSITION.match(values.get(b"content-disposition", b""))
+    if found is None or len(values) < len(fields):
+        return None
+    if values.get(b"content-transfer-encoding", b"binary").rstrip().lower() not in _UNCHANGED:
+        return None
+    pairs = [(name.lower(), one or other) for name, one, other in _PARAMETERS.findall(found[1])]
+    parameters = dict(pairs)
+    names = [name for name in parameters if name.startswith(b"name")]
+    if len(parameters) < len(pairs) or names != [b"name"] or b"\\" in parameters[b"name"]:
+        return None
+    return parameters[b"name"], any(name.startswith(b"filename") for name in parameters)

@@ -1,0 +1,214 @@
+"""Gives each stored response an owner and a home (contract 13.24 to 13.26).
+
+The cluster whose host creates a response signs its id. A call with such an id is pinned to that
+host, and that cluster verifies the owner. A gateway that only forwards the call changes nothing.
+"""
+
+import re
+import secrets
+from typing import Final, cast
+
+from smartgw.base.errors import Reason
+from smartgw.features.metering.data.body_reader import BadCall
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.held_body import MISSING, HeldBody
+from smartgw.features.metering.data.id_rewriter import IdRewriter
+from smartgw.features.metering.data.models import Routes
+from smartgw.features.metering.data.operations import EventStyle
+from smartgw.features.metering.data.response_ids import (
+    NO_CLUSTER,
+    Home,
+    ResponseKeys,
+    parse_id,
+    tag_of,
+)
+from smartgw.features.metering.data.stored_call import StoredCall
+from smartgw.proxy.sticky import token_of
+from smartgw.routing.clusters.attempt_reasons import NO_HOST
+from smartgw.routing.model_catalogue import Catalogue, Deployment
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.headers import first_value
+from smartgw.transport.upstream.pool import HostPool
+from smartgw_hosts.http.heads import CHUNKED, ResponseHead
+
+# Rules may change the start of a path, so only its end identifies the operation.
+_BY_ID: Final = re.compile(rb"/responses/([^/]+)(?:/cancel|/input_items)?\Z")
+_PREVIOUS: Final = "previous_response_id"
+_UNSUPPORTED: Final = {
+    "conversation": "conversations are not supported because the gateway cannot verify their "
+    "owner; use previous_response_id",
+    # vLLM stores the response under this id, which would replace another caller's response.
+    "request_id": "request_id is not supported because the host must choose the response id",
+}
+_ITEM_REFERENCE: Final = (
+    "input refers to a stored item by its id, and the gateway cannot verify the item's owner; "
+    "use previous_response_id, or send the complete item (for a reasoning item, request it with "
+    'include=["reasoning.encrypted_content"])'
+)
+_UNKNOWN_KEY: Final = (
+    "the id was signed with a key that this gateway does not have; all gateways of a cluster "
+    "need the same vault.key_file or identity.seed_file"
+)
+_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {Reason.PEER_UNREACHABLE, Reason.OWNER_UNCLEAR}
+
+
+def stored_call_of(call: MeteredCall, method: bytes, target: bytes) -> StoredCall | None:
+    """Return the state for a call of the Responses API, or None for any other call."""
+    if call.format is not None:
+        return StoredCall() if call.format.style is EventStyle.RESPONSES else None
+    path = target.partition(b"?")[0]
+    found = _BY_ID.search(path)
+    if found is None:
+        return None
+    if method == b"POST" and not path.endswith(b"/cancel"):
+        # An operation from `llm.paths`, such as /v1/responses/compact, has the id in its body.
+        return StoredCall()
+    return StoredCall(in_path=True, client_id=found[1].decode("latin-1"))
+
+
+def home_of(exchange: Exchange) -> Home | None:
+    """Return the only host that may get a request, or None if the request is not pinned."""
+    call = exchange.call
+    return None if call is None or call.stored is None else call.stored.home
+
+
+def reason_for_client(exchange: Exchange, reason: Reason) -> Reason:
+    """Return the reason to report, which says so if the home of a response cannot be reached.
+
+    A forwarding gateway gets the original reason, because it may try another of our gateways.
+    """
+    if exchange.mark is None and reason in _UNREACHABLE and home_of(exchange) is not None:
+        return Reason.RESPONSE_UNAVAILABLE
+    return reason
+
+
+def deployment_of(catalogue: Catalogue, model: str, home: Home) -> Deployment | Reason:
+    """Return the deployment of a model that reaches `home`, whatever its weight or priority.
+
+    A conversation may continue with another model if the same app serves that model.
+
+    Raises:
+        BadCall: the call names another model, which the home does not serve.
+    """
+    deployments = catalogue.models.get(model)
+    if deployments is None:
+        return Reason.NO_UPSTREAM if model == home.model else Reason.MODEL_NOT_FOUND
+    candidates = [one for one in deployments if tag_of(one.app_id) == home.app]
+    for one in candidates:
+        if tag_of(one.deployment_id) == home.deployment:
+            return one
+    if model == home.model:
+        return Reason.NO_UPSTREAM
+    if not candidates:
+        raise BadCall(
+            "the previous response is stored on a host that does not serve this model; "
+            "use the same model, or send the whole conversation as input",
+            f"/{_PREVIOUS}",
+        )
+    return candidates[0]
+
+
+class StoredResponses:
+    """Verifies the ids in calls, and signs the ids in responses.
+
+    Attributes:
+        keys: the signing keys. The data plane replaces the default with the gateway's keys.
+    """
+
+    def __init__(self, router: Routes) -> None:
+        self._router = router
+        self.keys = ResponseKeys([secrets.token_bytes(32)])
+
+    def resolve(
+        self, exchange: Exchange, stored: StoredCall, body: HeldBody | None
+    ) -> Reason | None:
+        """Pin a call to the home of the response that it names. Return why it is rejected, or None.
+
+        Args:
+            body: the complete JSON body, or None if the id is in the path.
+
+        Raises:
+            BadCall: the body refers to stored state in a way that cannot be verified.
+        """
+        if body is not None:
+            previous = _previous_id(body)
+            if previous is None:
+                return None
+            stored.client_id = previous
+        parsed = parse_id(stored.client_id)
+        if parsed is None:
+            return Reason.RESPONSE_NOT_FOUND
+        view = self._router.view
+        home = parsed.home
+        is_local = home.cluster in (NO_CLUSTER, tag_of(view.own_id))
+        if not is_local and exchange.mark is None:
+            stored.peer = next((name for name in view.peers if tag_of(name) == home.cluster), None)
+        if stored.peer is None:
+            if not self.keys.verify(_owner_of(exchange), parsed):
+                if is_local and not self.keys.knows(parsed.key_id):
+                    exchange.detail = _UNKNOWN_KEY
+                return Reason.RESPONSE_NOT_FOUND
+            if not is_local:
+                return Reason.RESPONSE_UNAVAILABLE
+            stored.upstream_id = parsed.upstream_id
+        stored.home = home
+        return None
+
+    def sign(
+        self, exchange: Exchange, stored: StoredCall, head: ResponseHead, *, done: bool
+    ) -> None:
+        """Start to rewrite the ids in a local host's response. `done`: its body is complete."""
+        has_body = exchange.request.method != b"HEAD" and head.status != 204
+        if not has_body or not 200 <= head.status < 300:
+            return
+        owner = _owner_of(exchange)
+        home = self._answering_host(exchange)
+
+        def replace(upstream_id: str) -> str:
+            if upstream_id == stored.upstream_id:
+                return stored.client_id
+            return self.keys.sign(owner, home, upstream_id)
+
+        media_type = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
+        streamed = media_type.strip().lower() == b"text/event-stream"
+        stored.rewriter = IdRewriter(replace, streamed=streamed)
+        if not done and head.length >= 0:
+            head.length = CHUNKED
+            head.lines = [line for line in head.lines if line[:15].lower() != b"content-length:"]
+
+    def _answering_host(self, exchange: Exchange) -> Home:
+        asked = exchange.asked
+        assert asked is not None
+        host = cast("HostPool", exchange.link)
+        deployed = None if exchange.routed is None else exchange.routed.deployed
+        return Home(
+            cluster=NO_CLUSTER if asked.outside else tag_of(self._router.view.own_id),
+            app=tag_of(asked.app_id),
+            deployment=tag_of("" if deployed is None else deployed.deployment_id),
+            host=token_of(asked.app_id, host.host_id, host.key),
+            model="" if deployed is None else deployed.model,
+        )
+
+
+def _previous_id(body: HeldBody) -> str | None:
+    """Return `previous_response_id`, or None. Raises BadCall for other references."""
+    for name, message in _UNSUPPORTED.items():
+        if body.value(name) not in (MISSING, None):
+            raise BadCall(message, f"/{name}")
+    if body.has_item_reference:
+        raise BadCall(_ITEM_REFERENCE, "/input")
+    previous = body.value(_PREVIOUS)
+    if previous in (MISSING, None, ""):
+        return None
+    if not isinstance(previous, str):
+        raise BadCall(f"{_PREVIOUS} must be a string", f"/{_PREVIOUS}")
+    return previous
+
+
+def _owner_of(exchange: Exchange) -> tuple[str, ...]:
+    """Return the app that was called and its caller. Addresses change, so they do not count."""
+    vhost = exchange.vhost
+    assert vhost is not None
+    consumer = exchange.consumer
+    caller = () if consumer is None else (consumer.kind.value, consumer.issuer, consumer.name)
+    return vhost.tenant, vhost.app_id, *caller

@@ -1,0 +1,213 @@
+"""Keeps the usage of all gateways in a JetStream bucket of its own (contract 14.22).
+
+Each process writes keys that nobody else writes: the day, its cluster and gateway, its start, and a
+number. So nothing is ever merged there, and a restart loses nothing.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, date, datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.traffic_counts import CallKey
+from smartgw.features.metering.usage import UsageBook, UsageKey, UsageSums, read_document
+from smartgw.state import jetstream
+from smartgw.state.buckets import LOST_KEY, BucketKind
+from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.requests import BusRequests
+from smartgw.state.watcher import bucket_lost
+from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.tasks import end
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+
+KEPT_DAYS: Final = BucketKind.USAGE.max_age // 86_400
+WRITE_SECONDS: Final = 10.0
+"""What a killed gateway loses."""
+_AT_ONCE: Final = 32
+_log = logging.getLogger(__name__)
+
+
+class UsageUnavailable(Exception):
+    """The bucket cannot be read now."""
+
+
+class UsageLedger:
+    """Create it before `bus.start()`. `bus` is None without a shared state.
+
+    Then the usage is that of this gateway since its start, for `MAX_DAYS` at most.
+    """
+
+    def __init__(self, settings: "Settings", bus: Bus | None) -> None:
+        self._book = UsageBook()
+        self._bus = bus
+        self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
+        self._replicas: int = settings.state.replicas
+        self._own = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
+        inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
+        self._requests = None if bus is None else BusRequests(bus, inbox)
+        self._there = False
+        self._seen: Bucket | None = None
+        self._lost = False
+        self._asking = asyncio.Semaphore(_AT_ONCE)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start to write in the background."""
+        self._task = asyncio.create_task(self._run(), name="usage")
+
+    async def stop(self) -> None:
+        """Write what is left. Call it before the bus stops."""
+        if self._task is not None:
+            await end(self._task)
+            await self._write()
+
+    def add(
+        self, calls: Mapping[CallKey, Sequence[int]], tenants: Mapping[str, str] | None = None
+    ) -> None:
+        """Add the counts since the last call. `tenants` maps app ids to their tenants."""
+        self._book.add(today().isoformat(), calls, tenants)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the bucket was lost and has not been restored."""
+        if self._lost:
+            why = f"the bucket {self._bucket} was lost and has been recreated"
+            yield bucket_lost(self._bucket, why, "Usage reports lack the usage before the loss.")
+
+    async def read(
+        self, first: date, last: date, wanted: Callable[[UsageKey], bool] = lambda _: True
+    ) -> Mapping[str, Mapping[UsageKey, UsageSums]]:
+        """Return the `wanted` rows of all gateways by day. Raises UsageUnavailable."""
+        days = [first + timedelta(number) for number in range((last - first).days + 1)]
+        names = [day.isoformat() for day in days]
+        try:
+            found = await asyncio.gather(*(self._read_day(name, wanted) for name in names))
+        except (BusAway, JetStreamError, ValueError) as error:
+            raise UsageUnavailable(str(error)) from None
+        return dict(zip(names, found, strict=True))
+
+    async def _read_day(
+        self, day: str, wanted: Callable[[UsageKey], bool]
+    ) -> Mapping[UsageKey, UsageSums]:
+        held = self._book.rows(day)
+        total = {row: replace(sums) for row, sums in held.items() if wanted(row)}
+        in_memory = bool(held)
+        if self._requests is not None:
+            own = f"{day}.{self._own}."
+            # What is still in memory is newer there.
+            keys = [key for key in await self._keys(day) if not (in_memory and key.startswith(own))]
+            for document in await asyncio.gather(*map(self._get, keys)):
+                for row, numbers in read_document(document) if document else ():
+                    if wanted(row):
+                        total.setdefault(row, UsageSums()).add(numbers)
+                await asyncio.sleep(0)
+        return total
+
+    # ---- the bucket ----
+
+    async def _run(self) -> None:
+        if self._bus is not None:
+            await self._bus.wait_connected()
+            with contextlib.suppress(BusAway, JetStreamError):
+                await self._check_for_loss()
+        while True:
+            await asyncio.sleep(WRITE_SECONDS)
+            with contextlib.suppress(BusAway, JetStreamError):
+                await self._check_for_loss()
+            await self._write()
+            self._book.forget(today().isoformat())
+
+    async def _check_for_loss(self) -> None:
+        """Recreate a lost bucket so that no more usage is lost, and mark it as incomplete.
+
+        The mark is in the bucket, so all gateways report the loss, even after a restart, until
+        `smartgw restore` removes the mark.
+        """
+        if self._requests is None:
+            return
+        seen = self._seen
+        info = await self._ask(jetstream.bucket_question(self._bucket), b"")
+        if not info:
+            if seen is None:
+                return
+            self._replicas = max(self._replicas, seen.replicas)
+            await self._create()
+            info = await self._ask(jetstream.bucket_question(self._bucket), b"")
+        bucket = jetstream.bucket_of(info)
+        if seen is not None and bucket.identity != seen.identity:
+            if bucket.revision < seen.revision:
+                # This has no effect after a restore, which leaves a deletion under the key.
+                subject = jetstream.subject(self._bucket, LOST_KEY)
+                await self._requests.ask(subject, b"{}", headers=jetstream.put_headers(of_key=0))
+            if self._book.rows(day := today().isoformat()):
+                self._book.changed.add(day)
+        self._seen = bucket
+        self._lost = bool(await self._get(LOST_KEY))
+
+    async def _write(self) -> None:
+        """Write the days that have changed. What fails is written the next time."""
+        if self._requests is None:
+            return
+        for day in sorted(self._book.changed):
+            self._book.changed.discard(day)
+            written = False
+            try:
+                if not self._there:
+                    await self._create()
+                for number, document in enumerate(self._book.documents(day)):
+                    subject = jetstream.subject(self._bucket, f"{day}.{self._own}.{number}")
+                    jetstream.answer((await self._requests.ask(subject, document)).payload)
+                if self._seen is None or not self._seen.revision:
+                    await self._check_for_loss()  # from now on there is something to lose
+                written = True
+            except (BusAway, JetStreamError) as error:
+                self._there = False
+                _log.info("the usage of %s is not written yet: %s", day, error)
+                return
+            finally:
+                if not written:  # also when `stop` cancels it, which writes the rest itself
+                    self._book.changed.add(day)
+
+    async def _create(self) -> None:
+        await self._ask(*jetstream.create_question(self._bucket, self._replicas, BucketKind.USAGE))
+        self._there = True
+
+    async def _keys(self, day: str) -> list[str]:
+        """Return the keys of a day."""
+        name = jetstream.subject(self._bucket, "")
+        question = json.dumps({"subjects_filter": f"{name}{day}.>"}).encode()
+        told = await self._ask(jetstream.bucket_question(self._bucket), question)
+        state = told.get("state")
+        subjects = state.get("subjects") if isinstance(state, dict) else None
+        return [subject.removeprefix(name) for subject in subjects or ()]
+
+    async def _get(self, key: str) -> bytes:
+        """Return the document of a key, empty if it has expired."""
+        assert self._requests is not None
+        async with self._asking:
+            subject = jetstream.direct_question(self._bucket, key)
+            return (await self._requests.ask(subject)).payload
+
+    async def _ask(self, subject: str, payload: bytes) -> dict[str, object]:
+        """Ask JetStream. A bucket that is there, or not yet, is no error."""
+        assert self._requests is not None
+        async with self._asking:
+            delivery = await self._requests.ask(subject, payload)
+        try:
+            return jetstream.answer(delivery.payload)
+        except JetStreamError as error:
+            if error.code in (jetstream.IN_USE, jetstream.NOT_FOUND):
+                return {}
+            raise
+
+
+def today() -> date:
+    """Return the present day (UTC)."""
+    return datetime.now(UTC).date()

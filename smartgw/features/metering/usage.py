@@ -1,0 +1,197 @@
+"""Adds up what callers have used on each day, and writes that as documents (contract 14.22)."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Final, NamedTuple
+
+from smartgw.base.table_quota import TableQuota
+from smartgw.base.telemetry.traffic_counts import OTHER, CallKey
+from smartgw_hosts.protocol.strict_json import parse_object
+
+MAX_ROWS: Final = 10_000
+"""One tenant's pairs of app and caller on a day at one gateway. Further ones are added up."""
+_GUARANTEED_ROWS: Final = 1_000
+"""Rows that a tenant gets, however many the other tenants have."""
+MAX_DAYS: Final = 31
+"""Days in memory, without a state that they are written to. The oldest one goes first."""
+MAX_DOCUMENT: Final = 50_000
+"""Bytes. A bus takes messages of 64 KiB."""
+_BASIC_NUMBERS: Final = 6
+"""The numbers in a document's `rows`. Later additions are in its `details`."""
+
+
+class UsageKey(NamedTuple):
+    """Identifies a row of a day.
+
+    Attributes:
+        tenant: the app's tenant when the call was made, so that a later owner of the app id does
+            not see the row. Empty if it is not known; then only the platform sees the row.
+        model: empty for requests without a model.
+    """
+
+    app_id: str
+    caller: str
+    model: str = ""
+    tenant: str = ""
+
+
+@dataclass(slots=True)
+class UsageSums:
+    """The sums of one row.
+
+    Attributes:
+        cached: a part of `input`.
+        estimated: calls whose host reported no usage, so that their cost is an estimate.
+        cost: in 1/`COST_SCALE` of the currency unit.
+    """
+
+    calls: int = 0
+    refusals: int = 0
+    units: int = 0
+    input: int = 0
+    cached: int = 0
+    output: int = 0
+    estimated: int = 0
+    cost: int = 0
+
+    def add(self, numbers: Iterable[int]) -> None:
+        """Add numbers in the order of the attributes."""
+        for name, number in zip(NUMBERS, numbers, strict=True):
+            setattr(self, name, getattr(self, name) + number)
+
+    @property
+    def numbers(self) -> list[int]:
+        """The numbers in the order of the attributes."""
+        return [getattr(self, name) for name in NUMBERS]
+
+
+NUMBERS: Final = tuple(each.name for each in fields(UsageSums))
+
+
+class _Day:
+    """The rows of one day, shared among tenants."""
+
+    def __init__(self) -> None:
+        self.rows: dict[UsageKey, UsageSums] = {}
+        self._pairs: set[UsageKey] = set()
+        self._callers = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
+        self._apps = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
+        self._models = TableQuota(2 * MAX_ROWS, 2 * _GUARANTEED_ROWS)
+
+    def row(self, key: UsageKey) -> UsageSums:
+        """Return the row of a key or, beyond the quotas, a row with `(other)` in some fields.
+
+        Models have their own quota, so that many model names never cost a caller its row.
+        """
+        if key not in self.rows:
+            key = self._pair(key)._replace(model=key.model)
+        if key not in self.rows and key.model not in ("", OTHER):
+            if self._models.available(key.tenant):
+                self._models.add(key.tenant)
+            else:
+                key = key._replace(model=OTHER)
+        return self.rows.setdefault(key, UsageSums())
+
+    def _pair(self, key: UsageKey) -> UsageKey:
+        """Return the app and caller to count under: the real ones if the quotas allow it."""
+        tenant = key.tenant
+        for caller, quota in ((key.caller, self._callers), (OTHER, self._apps)):
+            pair = UsageKey(key.app_id, caller, tenant=tenant)
+            if pair not in self._pairs and quota.available(tenant):
+                quota.add(tenant)
+                self._pairs.add(pair)
+            if pair in self._pairs:
+                return pair
+        return UsageKey(OTHER, f"(tenant {tenant})" if tenant else OTHER, tenant=tenant)
+
+
+class UsageBook:
+    """The days that this gateway has not written yet, and the last ones that it has.
+
+    Attributes:
+        changed: days with sums that are not written.
+    """
+
+    def __init__(self) -> None:
+        self.changed: set[str] = set()
+        self._days: dict[str, _Day] = {}
+
+    def add(
+        self,
+        day: str,
+        calls: Mapping[CallKey, Sequence[int]],
+        tenants: Mapping[str, str] | None = None,
+    ) -> None:
+        """Add the counts of a period of this day. `tenants` maps app ids to their tenants."""
+        if not calls:
+            return
+        if day not in self._days and len(self._days) >= MAX_DAYS:
+            oldest = min(self._days)
+            del self._days[oldest]
+            self.changed.discard(oldest)
+        rows = self._days.setdefault(day, _Day())
+        for (app_id, caller, _, refused, model), numbers in calls.items():
+            tenant = tenants.get(app_id, "") if tenants else ""
+            requests, *others = numbers
+            counts = (0, requests) if refused else (requests, 0)
+            rows.row(UsageKey(app_id, caller, model, tenant)).add((*counts, *others))
+        self.changed.add(day)
+
+    def rows(self, day: str) -> Mapping[UsageKey, UsageSums]:
+        """Return the sums of a day."""
+        return self._days[day].rows if day in self._days else {}
+
+    def documents(self, day: str) -> list[bytes]:
+        """Return the sums of a day as JSON, in documents of limited size."""
+        documents: list[bytes] = []
+        rows: list[str] = []
+        details: list[str] = []
+        size = 0
+        for key, sums in self.rows(day).items():
+            numbers = sums.numbers
+            row = _compact([key.app_id, key.caller, *numbers[:_BASIC_NUMBERS]])
+            detail = _compact([key.model, key.tenant, *numbers[_BASIC_NUMBERS:]])
+            if size + len(row) + len(detail) > MAX_DOCUMENT:
+                documents.append(_document(rows, details))
+                rows = []
+                details = []
+                size = 0
+            rows.append(row)
+            details.append(detail)
+            size += len(row) + len(detail) + 2
+        return [*documents, _document(rows, details)] if rows else documents
+
+    def forget(self, today: str) -> None:
+        """Forget written days before this one."""
+        for day in [day for day in self._days if day < today and day not in self.changed]:
+            del self._days[day]
+
+
+def _compact(values: list[str | int]) -> str:
+    return json.dumps(values, separators=(",", ":"))
+
+
+def _document(rows: Iterable[str], details: Iterable[str]) -> bytes:
+    # `details` extends `rows` entry by entry. Gateways of earlier versions read only `rows`.
+    return f'{{"v":1,"rows":[{",".join(rows)}],"details":[{",".join(details)}]}}'.encode()
+
+
+def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
+    """Yield the rows of a document. Raises ValueError for one of another version."""
+    members = parse_object(document)
+    rows = members.get("rows")
+    if members.get("v") != 1 or not isinstance(rows, list):
+        raise ValueError("not a document of this version")
+    details = members.get("details", [["", "", 0, 0]] * len(rows))
+    if not isinstance(details, list) or len(details) != len(rows):
+        raise ValueError("the details have another form than the rows")
+    for row, detail in zip(rows, details, strict=True):
+        match row, detail:
+            case [str(app_id), str(caller), *basic], [str(model), str(tenant), estimated, cost] if (
+                len(basic) == _BASIC_NUMBERS
+            ):
+                numbers = [int(number) for number in (*basic, estimated, cost)]
+                yield UsageKey(app_id, caller, model, tenant), numbers
+            case _:
+                raise ValueError("a row has another form")

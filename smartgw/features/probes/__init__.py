@@ -1,0 +1,1 @@
+"""Reachability probes for the hostnames of apps."""

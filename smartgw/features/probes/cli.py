@@ -1,0 +1,122 @@
+"""`smartgw probe`: looks from this machine at what a hostname really serves (contract 16.18)."""
+
+import argparse
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields, replace
+from ipaddress import ip_address
+from typing import Any, Final
+from urllib.parse import SplitResult, quote, urlsplit
+
+from smartgw.cli import progress
+from smartgw.cli.client import GATEWAY, WHERE, ask_any, done, endpoints
+from smartgw.cli.output import beside, listing, tell
+from smartgw.cli.parser import argument, checked
+from smartgw.features.probes.addresses import resolver_error
+from smartgw.features.probes.client import MAX_ADDRESSES, look
+from smartgw.features.probes.findings import ProbeTicket, result_of
+from smartgw_hosts.resolver import system_lookup
+
+HELP = "look from outside at a hostname: DNS, certificate, gateway, generation"
+EXAMPLES = f"""\
+Asks each address of the hostname for a nonce that only your gateways answer. So it finds a wrong
+address, another certificate, a CDN in between, and a gateway with an old state. The exit code is 1
+unless all fits. Scheme and port are those of the gateway's listener, unless you write a URL.
+
+Without a hostname it lists what the gateway has seen of changed hostnames by itself.
+
+{WHERE}
+examples:
+  smartgw probe shop.example.com
+  smartgw probe https://shop.example.com --address 203.0.113.7
+  smartgw probe
+"""
+_PATH: Final = "/api/v3/probes"
+_PORTS: Final = {"https": 443, "http": 80}
+_PASSING: Final = frozenset(("old_generation", "unknown_gateway"))
+_SPREAD_SECONDS: Final = 2.0
+"""A change or a nonce may need so long to a gateway, which causes the `_PASSING` findings."""
+
+
+def _place(text: str) -> SplitResult:
+    place = urlsplit(text if "://" in text else f"//{text}")
+    if not place.hostname or place.scheme not in ("", *_PORTS) or place.port == 0:
+        raise ValueError("must be a hostname, or a URL as https://shop.example.com:8443")
+    return place
+
+
+ARGUMENTS = (
+    *GATEWAY,
+    argument("place", metavar="HOSTNAME", nargs="?", type=checked(_place), help="or a URL"),
+    argument(
+        "--address",
+        metavar="IP",
+        action="append",
+        type=checked(lambda text: str(ip_address(text))),
+        help="ask this address in place of those in the DNS; may be given again",
+    ),
+)
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways, place = endpoints(args), args.place
+    if place is None:
+        found = done(ask_any(gateways, "GET", _PATH)[1])
+        tell(found, _table(found["probes"]), as_json=args.json)
+        return 0
+    told = done(ask_any(gateways, "GET", f"{_PATH}/{quote(place.hostname, safe='')}/ticket")[1])
+    ticket = ProbeTicket(*(told[one.name] for one in fields(ProbeTicket)))
+    if place.scheme:
+        ticket = replace(ticket, https=place.scheme == "https", port=_PORTS[place.scheme])
+    ticket = replace(ticket, port=place.port or ticket.port)
+    with progress.waiting(f"asking {ticket.hostname} ..."):
+        result = asyncio.run(_probe(ticket, args.address))
+    tell(result, _lines(ticket, result), as_json=args.json)
+    return int(result["state"] != "verified")
+
+
+async def _probe(ticket: ProbeTicket, addresses: Sequence[str] | None) -> dict[str, Any]:
+    if not addresses:
+        try:
+            addresses = system_lookup(ticket.hostname)[:MAX_ADDRESSES]
+        except OSError as error:
+            return result_of(ticket, (), resolver_error(error))
+    for pause in (0, _SPREAD_SECONDS):
+        await asyncio.sleep(pause)
+        result = result_of(ticket, await asyncio.gather(*(look(ticket, ip) for ip in addresses)))
+        if _PASSING.isdisjoint(one["finding"] for one in result["findings"]):
+            break
+    return result
+
+
+def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
+    scheme = "https" if ticket.https else "http"
+    yield f"{scheme}://{ticket.hostname}:{ticket.port}: {result['state']}"
+    rows = [
+        (
+            *(one["address"], (one["certificate"] or "-")[:16], one["gateway"] or "-"),
+            "-" if one["generation"] is None else str(one["generation"]),
+        )
+        for one in result["seen"]
+    ]
+    if rows:
+        yield ""
+        yield from listing(("ADDRESS", "CERTIFICATE", "GATEWAY", "GENERATION"), rows, "")
+    for one in result["findings"]:
+        yield ""
+        yield " at ".join(filter(None, (one["finding"], one["address"])))
+        yield from beside("  expected  ", one["expected"])
+        yield from beside("  seen      ", one["seen"])
+
+
+def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    rows = [
+        (
+            *(result["hostname"], result["state"]),
+            "; ".join(f"{one['finding']}: {one['seen']}" for one in result["findings"][:3])
+            or ("-" if result["expected"] else "not looked at yet"),
+        )
+        for result in results
+    ]
+    nothing = "no hostname has changed since this gateway started; smartgw probe HOSTNAME"
+    return listing(("HOSTNAME", "STATE", "SEEN"), rows, nothing)

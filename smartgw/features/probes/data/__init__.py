@@ -1,0 +1,1 @@
+"""Worker-side code: answers reachability probes."""

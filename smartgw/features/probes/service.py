@@ -1,0 +1,200 @@
+"""Gives out the nonces of probes, and probes hostnames whose names or certificates have changed.
+
+Each gateway looks for itself, until a hostname fits (contract 16.18).
+"""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, Protocol
+
+from smartgw.base.identity import identity_of
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
+from smartgw.control.health.monitor import ProblemWatch
+from smartgw.control.sync.applier import Acceptance
+from smartgw.features.probes.addresses import addresses_of
+from smartgw.features.probes.client import MAX_ADDRESSES, look
+from smartgw.features.probes.data.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
+from smartgw.features.probes.findings import ANY_LABEL, ProbeTicket, Sighting, result_of
+from smartgw.features.probes.queue import Probed, ProbeQueue
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.table import domain_of
+from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.interface import MAX_CHANGE
+from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.protocol import addresses
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tasks import end
+
+MAX_NAMES: Final = 1_000
+_NONCE_SECONDS: Final = 120.0
+_SPREAD_SECONDS: Final = 0.3
+"""For a new nonce to reach the other gateways."""
+_FIRST_SECONDS, _MOST_SECONDS = 5.0, 3600.0
+"""Before the first look at a changed name, and between two looks. The pause doubles."""
+_log = logging.getLogger(__name__)
+
+
+class ProbingGateway(Protocol):
+    """What is needed of the gateway."""
+
+    settings: Settings
+    acceptance: Acceptance
+
+    @property
+    def watch(self) -> ProblemWatch: ...
+
+    @property
+    def view(self) -> ClusterView: ...
+
+
+class Probes:
+    """Create it in its loop, let it `follow` the state in force, and `stop` it.
+
+    `own` has the certificates. `tell` reaches the processes that carry traffic.
+    """
+
+    def __init__(
+        self, gateway: ProbingGateway, own: LocalDataPlane, tell: Callable[[ProbedGateway], None]
+    ) -> None:
+        self._gateway, self._own, self._tell = gateway, own, tell
+        self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
+        self._identity = identity_of(gateway.settings)
+        # A gateway apart has only the public keys of its cluster.
+        self._keys = [*map(PublicKey.parse, gateway.settings.state.keys)]
+        if self._identity is not None:
+            self._keys.append(self._identity.public_key)
+        self._nonce = ""
+        self._told = ProbedGateway(self._name, -1, frozenset(), ())
+        self._desired: Desired | None = None
+        self._orders: dict[str, PendingOrder] = {}
+        self._names = ProbeQueue(MAX_NAMES)
+        self._resolver = CachingResolver()
+        self._task = asyncio.create_task(self._run(), name="probes")
+        gateway.watch.on_report.append(self._heard)
+        gateway.watch.reporters.append(lambda: {"nonce": self._nonce})
+
+    async def stop(self) -> None:
+        """Stop probing."""
+        await end(self._task)
+
+    async def ticket(self, hostname: str) -> ProbeTicket:
+        """Return what a probe should see, and a nonce that all gateways answer for a minute."""
+        settings, now = self._gateway.settings, time.time()
+        generation = self._gateway.acceptance.desired.generation
+        if end_of(self._nonce) < now + _NONCE_SECONDS / 2:
+            chance = secrets.token_bytes(CHANCE_BYTES)
+            self._nonce = make_nonce(now + _NONCE_SECONDS, chance, self._identity)
+        self._publish(self._nonce)
+        self._gateway.watch.report_now()
+        await asyncio.sleep(_SPREAD_SECONDS)
+        https = settings.listen.https
+        port = split_host_port((https or settings.listen.http)[0])[1]
+        port = (settings.certs.redirect_port if https else None) or port
+        certificate = self._own.fingerprint(hostname)
+        return ProbeTicket(hostname, self._nonce, generation, certificate, bool(https), port)
+
+    def results(self) -> list[dict[str, Any]]:
+        """Return the last result for each changed hostname, the unverified ones first."""
+        found = (one.result for one in self._names)
+        return sorted(found, key=lambda result: (result["state"], result["hostname"]))
+
+    # ---- nonces ----
+
+    def _heard(self, report: GatewayReport) -> None:
+        if report.name == self._name or end_of(report.nonce) > time.time():
+            self._publish(report.nonce)
+
+    def _publish(self, nonce: str) -> None:
+        acceptance, now = self._gateway.acceptance, time.time()
+        report, generation = acceptance.report, acceptance.desired.generation
+        if report is not None and report.refused:
+            generation = report.generation
+        nonces = [one for one in (nonce, *self._told.nonces) if end_of(one) > now][:MAX_GATEWAYS]
+        keys = [key for some in self._gateway.view.keys.values() for key in some]
+        keys += dict.fromkeys((*self._keys, *self._gateway.view.own_keys))
+        told = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
+        if told != self._told:
+            self._told = told
+            self._tell(told)
+
+    # ---- what has changed ----
+
+    def follow(self, desired: Desired, difference: StateDifference) -> None:
+        """Take a change of the state in force. A state that is read anew has changed no name."""
+        before, self._desired = self._desired, desired
+        if before is not None and len(difference.apps) <= MAX_CHANGE:
+            had, has = (_hostnames(state, difference.apps) for state in (before, desired))
+            for name in had - has:
+                self._names.remove(name)
+            self._doubt(has - had)
+
+    def ordered(self, changes: Mapping[str, PendingOrder | None]) -> None:
+        """Take changed orders of certificates. None ends one."""
+        for key, order in changes.items():
+            if order is not None:
+                self._orders[key] = order
+            elif key in self._orders:
+                self._doubt(self._orders.pop(key).names)
+
+    def _doubt(self, names: Iterable[str]) -> None:
+        for name in names if self._gateway.settings.domains.probe else ():
+            unseen = {"state": "unverified", "expected": None, "seen": (), "findings": ()}
+            due = time.monotonic() + _FIRST_SECONDS
+            probed = Probed({"hostname": name, **unseen}, due, pause=_FIRST_SECONDS)
+            self._names.add(name, self._tenant_of(name), probed)
+
+    def _tenant_of(self, hostname: str) -> str:
+        """Return the tenant that serves a hostname, or "" for the gateway's own names."""
+        if self._desired is None:
+            return ""
+        return self._desired.tenant_of(self._desired.holder(hostname) or "") or ""
+
+    # ---- looking ----
+
+    async def _run(self) -> None:
+        brought = self._own.brought
+        while True:
+            await asyncio.sleep(1.0)
+            if brought is not self._own.brought:
+                before, brought = brought, self._own.brought
+                self._doubt(name for one in {*brought} - {*before} for name in one.names)
+            if (due := self._names.next_due(time.monotonic())) is None:
+                continue
+            name, probed = due
+            try:
+                probed.result = await self._probe(name.replace("*.", ANY_LABEL))
+            except Exception:  # an error of ours must not leave the other names unseen
+                _log.exception("%s could not be probed", name)
+            probed.pause = min(2 * probed.pause, _MOST_SECONDS)
+            fits = probed.result["state"] == "verified"
+            probed.due = float("inf") if fits else time.monotonic() + probed.pause
+
+    async def _probe(self, hostname: str) -> dict[str, Any]:
+        resolvers = [*map(split_host_port, self._gateway.settings.domains.resolvers)]
+        found, error = await addresses_of(hostname, resolvers, self._resolver)
+        ticket = await self.ticket(hostname)
+        looks = (self._look(ticket, address) for address in found[:MAX_ADDRESSES])
+        return result_of(ticket, await asyncio.gather(*looks), error)
+
+    async def _look(self, ticket: ProbeTicket, address: str) -> Sighting:
+        # A tenant's DNS could name any of our machines.
+        if addresses.public(address, networks=self._gateway.settings.domains.networks) is not None:
+            return Sighting(address, "not asked: a private address outside domains.networks")
+        return await look(ticket, address)
+
+
+def _hostnames(desired: Desired, changed: Iterable[str]) -> set[str]:
+    """Return the hostnames of some apps and domains. Labels need no record of their own."""
+    names: set[str] = set()
+    for app_id in changed:
+        if (domain := domain_of(app_id)) is not None and desired.holder(domain) is not None:
+            names.add(domain)
+        elif (app := desired.app(app_id)) is not None:
+            names.update(app.hostnames)
+    return names

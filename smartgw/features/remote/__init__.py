@@ -1,0 +1,1 @@
+"""Remote gateways, which follow signed bundles instead of the shared state."""

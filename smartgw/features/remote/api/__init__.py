@@ -1,0 +1,1 @@
+"""API operations for remote gateways and their bundles."""

@@ -1,0 +1,212 @@
+"""The API's operations that hand out bundles, and hear gateways apart (contract 16.5, 16.9)."""
+
+import asyncio
+import time
+from collections import Counter
+from typing import Final
+
+from aiohttp import web
+from pydantic import Field, ValidationError
+
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.readiness import Phase
+from smartgw.base.rights import Right
+from smartgw.control.api.fields import Id, Model
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import no_state, sees, unavailable
+from smartgw.control.api.responses import ApiError, BadBody, unauthorized
+from smartgw.control.api.rights import unknown
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
+from smartgw.features.remote.api.gateways import PATH, check_free, signer
+from smartgw.features.remote.authentication import calling_gateway, end_rotation
+from smartgw.features.remote.source import BundleSource
+from smartgw.features.tenants.api.tenants import AWAY, REFUSED
+from smartgw.features.tenants.records import GatewayApart, gateway_key
+from smartgw.state.desired import Desired
+from smartgw.state.disk.bundle import (
+    ALL_TENANTS,
+    GENERATION_FIELD,
+    MEDIA_TYPE,
+    POLL_SECONDS,
+    BundleScope,
+)
+from smartgw.state.disk.cache import bundle_of
+from smartgw.state.interface import DurableState
+
+_MAX_POLLS: Final = 4
+"""Of one gateway at one time. It has two during a handover."""
+_LOOK_SECONDS: Final = 1.0
+"""A poll notices so soon that its caller has gone, or that this gateway ends."""
+
+
+class BundleHad(Model):
+    """What the caller has in force."""
+
+    have: str = Field(default="", pattern="^([0-9a-f]{24})?$", description="Its version.")
+    generation: int | None = Field(
+        default=None,
+        ge=0,
+        description="Its generation. A later one then ends the wait too, so that the caller can "
+        "acknowledge changes of other tenants.",
+    )
+
+
+class WhoseBundle(Model):
+    """Which bundle to make."""
+
+    gateway: Id | None = Field(
+        default=None, examples=["edge-1"], description="A gateway apart. Without it, all records."
+    )
+
+
+EXPORT = Operation(
+    "make_bundle",
+    "GET",
+    "/api/v3/bundle",
+    "The state in one signed file",
+    "It has the digests of keys and tokens, and the secrets as the vault has sealed them.",
+    "bundles",
+    Access.SERVICE,
+    (ResponseSpec(200, "The bundle."), REFUSED, AWAY),
+    query=WhoseBundle,
+    media_type=MEDIA_TYPE,
+    right=Right.GATEWAYS,
+    about=About.TENANTS,
+)
+POLL = Operation(
+    "poll_bundle",
+    "GET",
+    f"{PATH}/bundle",
+    "The next bundle of a gateway apart",
+    f"Waits up to {POLL_SECONDS} s for another version than `have`. If that version is known here, "
+    "the answer has only the head and the records that differ.",
+    "bundles",
+    Access.GATEWAY,
+    (
+        ResponseSpec(200, "The bundle, or a difference."),
+        ResponseSpec(304, "The version is still the same."),
+        REFUSED,
+        AWAY,
+    ),
+    query=BundleHad,
+    media_type=MEDIA_TYPE,
+)
+REPORT = Operation(
+    "report_gateway",
+    "POST",
+    f"{PATH}/report",
+    "The report of a gateway apart",
+    "This gateway passes it on to all others.",
+    "gateway",
+    Access.GATEWAY,
+    (ResponseSpec(204, "It is passed on."), REFUSED, AWAY),
+    takes=("application/json",),
+    most=MAX_BYTES,
+)
+
+
+class BundlesApi:
+    """`bounds` are the operations of services, `for_gateways` those of gateways apart."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self._source = BundleSource()
+        self._aside = BackgroundExecutor()
+        self._polls: Counter[str] = Counter()
+        self.bounds: tuple[Bound, ...] = ((EXPORT, self._export),)
+        self.for_gateways: tuple[Bound, ...] = ((POLL, self._poll), (REPORT, self._report))
+
+    async def _export(self, call: Call) -> web.Response:
+        name, settings = call.query.gateway, self._gateway.settings
+        desired = self._durable().desired
+        if name is None:
+            call.allow(None)
+            scope = BundleScope(settings.cluster, settings.gateway, ALL_TENANTS)
+            identity = signer(self._gateway)
+            data = await self._aside.run(bundle_of, desired, scope, time.time(), identity)
+            return self._response(desired, data)
+        found = desired.record(gateway_key(name))
+        if not isinstance(found, GatewayApart) or not sees(call, desired, found):
+            raise unknown("gateway", name)
+        call.need()
+        return await self._next(desired, found, BundleHad())
+
+    async def _poll(self, call: Call) -> web.Response:
+        caller = self._caller(call)
+        if self._polls[caller.gateway] >= _MAX_POLLS:
+            message = f"{_MAX_POLLS} requests of this gateway wait already; register each gateway"
+            raise ApiError(429, "rate_limited", message, fields={"Retry-After": "1"})
+        self._polls[caller.gateway] += 1
+        try:
+            await end_rotation(call.request, self._durable(), caller)
+            return await self._wait(call)
+        finally:
+            self._polls -= Counter((caller.gateway,))
+
+    async def _wait(self, call: Call) -> web.Response:
+        had: BundleHad = call.query
+        durable, loop = self._durable(), asyncio.get_running_loop()
+        end, seen = loop.time() + POLL_SECONDS, None
+        while True:
+            # Anew each time, for its token or its tenants may have changed.
+            desired, caller = durable.desired, self._caller(call)
+            if had.have and (durable.age or self._gateway.leaving.phase is not Phase.SERVING):
+                raise unavailable("this gateway does not follow the state now; ask another one")
+            last = loop.time() >= end or call.request.transport is None
+            # The caller may come from a gateway that is a moment ahead of this one.
+            if last or (desired is not seen and desired.generation >= (had.generation or 0)):
+                seen, response = desired, await self._next(desired, caller, had)
+                if last or response.status == 200:
+                    return response
+            if durable.desired is desired:
+                await durable.changed(min(_LOOK_SECONDS, end - loop.time()))
+
+    async def _next(self, desired: Desired, gateway: GatewayApart, had: BundleHad) -> web.Response:
+        scope = BundleScope(self._gateway.settings.cluster, gateway.gateway, gateway.tenants)
+        anyway = had.generation is not None and had.generation < desired.generation
+        data = await self._source.after(had.have, desired, scope, signer(self._gateway), anyway)
+        return self._response(desired, data)
+
+    def _response(self, desired: Desired, data: bytes | None) -> web.Response:
+        age = int(self._durable().age or 0)
+        fields = {GENERATION_FIELD: str(desired.generation), "Age": str(age)}
+        if data is None:
+            return web.Response(status=304, headers=fields)
+        return web.Response(body=data, content_type=MEDIA_TYPE, headers=fields)
+
+    async def _report(self, call: Call) -> Reply:
+        caller, settings = self._caller(call), self._gateway.settings
+        check_free(self._gateway, caller.gateway)
+        try:
+            report = GatewayReport.model_validate_json(call.body)
+        except ValidationError:
+            raise BadBody(("", "is no report of a gateway")) from None
+        scope = BundleScope(settings.cluster, caller.gateway, caller.tenants)
+        believed = report.as_apart(scope, settings.state.bucket)
+        # Defaults and tenants make it longer, and NATS disconnects a sender above max_payload.
+        if len(believed.as_json()) > MAX_BYTES:
+            raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
+        self._gateway.watch.relay(believed)
+        return Reply(None, 204)
+
+    def _caller(self, call: Call) -> GatewayApart:
+        terminators = self._gateway.settings.auth.trusted_terminators
+        if (found := calling_gateway(call.request, self._durable().desired, terminators)) is None:
+            raise unauthorized('Bearer realm="smartgw"')
+        return found
+
+    def _durable(self) -> DurableState:
+        if (durable := self._gateway.durable) is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable("the state is not known yet; ask again")
+        return durable

@@ -1,0 +1,243 @@
+"""The API's operations that register gateways apart (contract 16.9).
+
+A token stands in the response that makes it, and nowhere else.
+"""
+
+import secrets
+import time
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from pydantic import Field
+
+from smartgw.base.identity import own_identity
+from smartgw.base.rights import Right
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, Time
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import Records, etag_of, updated_at
+from smartgw.control.api.responses import ApiError, parameter, rfc3339
+from smartgw.control.api.rights import unknown
+from smartgw.control.feature import GatewayView
+from smartgw.features.tenants.api.tenants import AWAY, REFUSED
+from smartgw.features.tenants.records import (
+    DIGEST_PATTERN,
+    MAX_TENANTS,
+    GatewayApart,
+    gateway_key,
+    token_digest,
+)
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.kinds import Record, RecordKind
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.ids import check_id
+
+PATH: Final = "/api/v3/gateways/{gateway}"
+"""Each costs its source a look at the whole state, and all gateways a report."""
+
+
+class GatewayWrite(Model):
+    """What a gateway apart gets, and what it must show beside its token."""
+
+    tenants: list[Id] = Field(min_length=1, max_length=MAX_TENANTS, examples=[["acme"]])
+    cert_sha256: str | None = Field(
+        default=None,
+        pattern=f"^{DIGEST_PATTERN}$",
+        description="SHA-256 of its client certificate in DER, as hex digits.",
+    )
+
+
+class GatewayResource(GatewayWrite, StoredObject):
+    """The registration of a gateway apart."""
+
+    gateway: str = Field(examples=["edge-1"])
+    rotating_until: Time | None = Field(description="The token before counts until then at most.")
+
+
+class GatewayMade(GatewayResource):
+    """A gateway apart with its token, and what else its settings need."""
+
+    token: str = Field(examples=["sgwa_0123"], description="Keep it: nobody can read it again.")
+    cluster: str = Field(examples=["eu-1"])
+    key: str = Field(description="The public key that signs the bundles of this cluster.")
+
+
+class GatewayList(StoredPage):
+    """A page of gateways apart."""
+
+    gateways: list[GatewayResource]
+
+
+LIST_APART = Operation(
+    "list_gateways_apart",
+    "GET",
+    "/api/v3/gateways-apart",
+    "Registered gateways apart",
+    "Whether they run or not.",
+    "bundles",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of registrations.", GatewayList), AWAY),
+    query=Page,
+    about=About.TENANTS,
+)
+READ_GATEWAY = Operation(
+    "read_gateway",
+    "GET",
+    PATH,
+    "The registration of a gateway apart",
+    "Without its token.",
+    "bundles",
+    Access.SERVICE,
+    (ResponseSpec(200, "The registration.", GatewayResource), AWAY),
+    versioned=True,
+    about=About.TENANTS,
+)
+PUT_GATEWAY = Operation(
+    "put_gateway",
+    "PUT",
+    PATH,
+    "Register a gateway apart, or change its tenants",
+    "The token is in the first answer and never again. Later changes keep it.",
+    "bundles",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Replaced, or the same as before.", GatewayResource),
+        ResponseSpec(201, "Registered.", GatewayMade),
+        REFUSED,
+        AWAY,
+    ),
+    body=GatewayWrite,
+    versioned=True,
+    right=Right.GATEWAYS,
+    about=About.TENANTS,
+)
+ROTATE_GATEWAY = Operation(
+    "rotate_gateway",
+    "POST",
+    f"{PATH}/rotate",
+    "Give a gateway apart another token",
+    "The token before counts until the new one is used, for 24 hours at most.",
+    "bundles",
+    Access.SERVICE,
+    (ResponseSpec(200, "The new token.", GatewayMade), REFUSED, AWAY),
+    versioned=True,
+    right=Right.GATEWAYS,
+    about=About.TENANTS,
+)
+DELETE_GATEWAY = Operation(
+    "delete_gateway",
+    "DELETE",
+    PATH,
+    "Remove a gateway apart",
+    "It gets no more bundles, and nobody waits for it. It serves its last bundle until it ends.",
+    "bundles",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is removed."), REFUSED, AWAY),
+    versioned=True,
+    right=Right.GATEWAYS,
+    about=About.TENANTS,
+)
+
+
+class RegistrationsApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+        self._gateway = gateway
+        self._records = Records(
+            lambda: gateway.durable, audit, RecordKind.GATEWAYS, "gateway", _json
+        )
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_APART, partial(self._records.page, members="gateways")),
+            (READ_GATEWAY, self._read),
+            (PUT_GATEWAY, self._put),
+            (ROTATE_GATEWAY, self._rotate),
+            (DELETE_GATEWAY, self._delete),
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        name = _name(call)
+        return self._records.read(call, gateway_key(name), name)
+
+    async def _put(self, call: Call) -> Reply:
+        name, tenants = _name(call), tuple(sorted({*call.body.tenants}))
+        for tenant in sorted(tenants, key=call.sees):
+            call.allow(tenant)
+        access = self._access()
+        check_free(self._gateway, name)
+
+        def registered(before: Record | None) -> Record:
+            if not isinstance(before, GatewayApart):
+                before = GatewayApart(name, (), token_digest(access["token"]))
+            return replace(before, tenants=tenants, cert_sha256=call.body.cert_sha256)
+
+        reply = await self._records.change(call, gateway_key(name), registered, {"apart": name})
+        return replace(reply, body=reply.body | access) if reply.status == 201 else reply
+
+    async def _rotate(self, call: Call) -> Reply:
+        name, access = _name(call), self._access()
+
+        def rotated(before: Record | None) -> Record:
+            if not isinstance(before, GatewayApart):
+                raise unknown("gateway", name)
+            return before.rotated(token_digest(access["token"]), time.time())
+
+        key = gateway_key(name)
+        reply = await self._records.change(call, key, rotated, {"apart": name}, "rotate")
+        return replace(reply, body=reply.body | access)
+
+    async def _delete(self, call: Call) -> Reply:
+        name = _name(call)
+        return await self._records.delete(call, gateway_key(name), {"apart": name})
+
+    def _access(self) -> dict[str, str]:
+        """Return the members of `GatewayMade` for a new token."""
+        return {
+            "token": f"sgwa_{secrets.token_hex(32)}",
+            "cluster": self._gateway.settings.cluster,
+            "key": signer(self._gateway).public_key.text,
+        }
+
+
+def signer(gateway: GatewayView) -> Identity:
+    """Return the key that signs bundles. Raises ApiError without one."""
+    if (identity := own_identity(gateway.settings)) is None:
+        message = (
+            "this gateway has no key to sign bundles; run `smartgw keygen cluster.seed`, and name "
+            "the file as identity.seed_file at all gateways of the cluster"
+        )
+        raise ApiError(409, "no_key", message)
+    return identity
+
+
+def check_free(gateway: GatewayView, name: str) -> None:
+    """Raise ApiError if a gateway with the bucket has this id. Nobody may report in its name."""
+    if any(one.gateway == name and not one.tenants for one, _ in gateway.watch.sharing()):
+        message = f"{name} is the id of a gateway that does not stand apart; choose another one"
+        raise ApiError(409, "name_taken", message)
+
+
+def _name(call: Call) -> str:
+    return parameter(partial(check_id, "gateway id"), call.path["gateway"], "gateway")
+
+
+def _json(_: Desired, stored: Stored) -> dict[str, Any]:
+    record = stored.record
+    assert isinstance(record, GatewayApart)
+    return {
+        "gateway": record.gateway,
+        "tenants": list(record.tenants),
+        "cert_sha256": record.cert_sha256,
+        "rotating_until": rfc3339(record.until) if time.time() < record.until else None,
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }

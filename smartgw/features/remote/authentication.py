@@ -1,0 +1,64 @@
+"""Recognises a gateway apart by its token and its client certificate (contract 16.9)."""
+
+import base64
+import contextlib
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import Final
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from smartgw.features.remote.certificate_proof import PROOF_FIELD, proves
+from smartgw.features.tenants.records import GatewayApart, gateway_key, token_digest
+from smartgw.state.desired import Desired
+from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+
+Terminators = Sequence[IPv4Network | IPv6Network]
+_AROUND_BASE64: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
+
+
+def calling_gateway(
+    request: web.Request, desired: Desired, terminators: Terminators
+) -> GatewayApart | None:
+    """Return the gateway that the path of a request names, if it is the caller."""
+    found = desired.record(gateway_key(request.match_info.get("gateway", "")))
+    token, now = _token(request), time.time()
+    if not isinstance(found, GatewayApart) or not found.accepts(token, now):
+        return None
+    pinned = found.cert_sha256
+    if pinned is None or pinned == _certificate(request, terminators):
+        return found
+    return found if proves(request.headers.get(PROOF_FIELD, ""), pinned, token, now) else None
+
+
+async def end_rotation(request: web.Request, durable: DurableState, caller: GatewayApart) -> None:
+    """End the token before, if a request shows the new one. The next one tries again."""
+    stored = durable.desired.stored(caller.key)
+    if caller.before is not None and stored is not None and _token(request) == caller.digest:
+        with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
+            await durable.write(replace(caller, before=None, until=0), stored.revision)
+
+
+def _token(request: web.Request) -> str:
+    scheme, _, token = ",".join(request.headers.getall("Authorization", ())).partition(" ")
+    return token_digest(token if scheme.lower() == "bearer" else "")
+
+
+def _certificate(request: web.Request, terminators: Terminators) -> str | None:
+    """Return the digest of the certificate that a trusted terminator of TLS has seen.
+
+    `Client-Cert` has it as in RFC 9440, or in escaped PEM, which is all that nginx can send.
+    """
+    try:
+        (field,) = request.headers.getall("Client-Cert", [])
+        if not any(ip_address(request.remote or "") in network for network in terminators):
+            return None
+        der = base64.b64decode(_AROUND_BASE64.sub("", unquote(field)), validate=True)
+    except ValueError:
+        return None
+    return sha256(der).hexdigest()

@@ -1,0 +1,1 @@
+"""Commands for remote gateways and their bundles."""

@@ -1,0 +1,217 @@
+"""`smartgw bundle`: exports the state as a signed file; checks and compares such files (16.5)."""
+
+import argparse
+import json
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, plural, tell
+from smartgw.cli.parser import argument, between, checked
+from smartgw.features.changes.cli.files import differing
+from smartgw.state.disk.bundle import (
+    ALL_TENANTS,
+    BUNDLE,
+    MEDIA_TYPE,
+    Bundle,
+    BundleHead,
+    HighestSeen,
+    read_bundle,
+)
+from smartgw.state.disk.checksums import Checksums
+from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
+from smartgw_hosts.protocol.identity import PublicKey
+
+HELP = "export the state as one signed file; check and compare such files"
+EXAMPLES = f"""\
+A bundle is a copy of the state. The same records have the same version, whoever makes it. check
+needs no gateway, and neither does diff with two files.
+
+{WHERE}
+examples:
+  smartgw bundle make monday.bundle
+  smartgw bundle make edge-1.bundle --gateway edge-1
+  smartgw bundle check monday.bundle --key ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo
+  smartgw bundle diff monday.bundle              what has changed since
+  smartgw bundle diff monday.bundle friday.bundle
+"""
+ARGUMENTS = GATEWAY
+
+
+def run(args: argparse.Namespace) -> int:
+    return {"make": _make, "check": _check, "diff": _diff}[args.action](args)
+
+
+def _make(args: argparse.Namespace) -> int:
+    data = _fetch(args, args.gateway)
+    head = _parsed(data, "the gateway's answer").head
+    if args.file.exists() and not args.file.is_file():
+        raise CommandError(f"{args.file}: is no file; name a new one")
+    try:
+        # Beside it first, so that a full disk leaves the export before.
+        with tempfile.TemporaryDirectory(dir=args.file.parent) as folder:
+            fresh = Path(folder, "bundle")
+            fresh.touch(0o600)
+            fresh.write_bytes(data)
+            fresh.replace(args.file)
+    except OSError as error:
+        raise CommandError(f"{args.file}: cannot be written ({error.strerror})") from None
+    tell(head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)], as_json=args.json)
+    return 0
+
+
+def _check(args: argparse.Namespace) -> int:
+    from smartgw.control.sync.nacks import missing_plugin
+    from smartgw.features.remote.verify import Addressee, TakenBundle
+
+    addressee = Addressee(args.cluster, args.gateway, args.key)
+    try:
+        seen = HighestSeen(args.seen, args.seen_version)
+        taken = TakenBundle().then(_read(args.file), addressee, seen)
+        for app_id in sorted(taken.difference.apps) if args.plugins else ():
+            file = missing_plugin(
+                taken.desired, app_id, lambda name: (args.plugins / name).is_file()
+            )
+            if file is not None:
+                raise SnapshotRefused(FileFault.MISSING_PLUGIN, f"no {file} in {args.plugins}")
+    except SnapshotRefused as refused:
+        found = {"verdict": "nack", "reason": refused.fault, "detail": refused.detail}
+        tell(found, [f"{args.file}: refused, {refused}"], as_json=args.json)
+        return 1
+    assert taken.head is not None
+    signed = "signed by this key" if args.key else "but its signature is NOT checked without --key"
+    tell(
+        {"verdict": "ack" if args.key else "unverified", "reason": None, **taken.head.members()},
+        [f"{args.file}: valid, {signed}", *_facts(taken.head)],
+        as_json=args.json,
+    )
+    return 0
+
+
+def _diff(args: argparse.Namespace) -> int:
+    old = _parsed(_read(args.file), args.file)
+    if args.other is not None:
+        new = _parsed(_read(args.other), args.other)
+    else:
+        scope = old.head.scope
+        data = _fetch(args, None if scope.tenants == ALL_TENANTS else scope.gateway)
+        new = _parsed(data, "the gateway's answer")
+    keys = sorted({key for key, _ in old.values.items() ^ new.values.items()})
+    changed = [*_changed(keys, old, new)]
+    lines = [line for one in changed for line in _lines(one)]
+    versions = " to ".join(dict.fromkeys((old.head.version, new.head.version)))
+    lines.append(f"{plural(len(changed), 'differences')}, version {versions}")
+    found = {"before": old.head.members(), "after": new.head.members(), "changed": changed}
+    tell(found, lines, as_json=args.json)
+    return 1 if args.exit_code and changed else 0
+
+
+def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
+    from smartgw.state.kinds import RecordKind, kind_of, subject_of
+
+    for key in keys:
+        # Their head changes with them, and shows the whole document.
+        if kind_of(key) != RecordKind.RULE_PARTS:
+            before, after = _content(old, key), _content(new, key)
+            yield {"key": key, "record": subject_of(key), "before": before, "after": after}
+
+
+def _content(bundle: Bundle, key: str) -> object:
+    """Return the JSON value of a record, or the document of some rules. None without the record."""
+    from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_part_key
+    from smartgw.state.kinds import decode
+
+    if (value := bundle.values.get(key)) is None:
+        return None
+    try:
+        if isinstance(head := decode(key, value), RulesHead):
+            keys = (rules_part_key(head.app_id, name) for name in head.parts)
+            parts = (decode(one, bundle.values.get(one) or b"") for one in keys)
+            value = head.content + b"".join(p.content for p in parts if isinstance(p, RulesPart))
+        return json.loads(value)
+    except ValueError:
+        return value.decode(errors="replace")
+
+
+def _lines(changed: Mapping[str, Any]) -> Iterator[str]:
+    before, after = changed["before"], changed["after"]
+    if before is None or after is None:
+        yield f"{'+' if before is None else '-'} {changed['record']}"
+        return
+    yield f"~ {changed['record']}"
+    yield from (f"    {line}" for line in differing("", before, after))
+
+
+def _fetch(args: argparse.Namespace, gateway: str | None) -> bytes:
+    path = f"/api/v3/bundle?{urlencode({'gateway': gateway} if gateway else {})}"
+    return bytes(done(ask_any(endpoints(args), "GET", path, None, {"Accept": MEDIA_TYPE})[1]))
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(BUNDLE.most + 1)
+    except OSError as error:
+        raise CommandError(f"{path}: cannot be read ({error.strerror})") from None
+
+
+def _parsed(data: bytes, origin: object) -> Bundle:
+    try:
+        bundle = read_bundle(data, None)
+        bundle.head.check_sums(Checksums().changed(bundle.values))
+    except SnapshotRefused as refused:
+        raise CommandError(f"{origin}: {refused}") from None
+    return bundle
+
+
+def _facts(head: BundleHead) -> Iterator[str]:
+    scope, collections = head.scope, head.sums["collections"].items()
+    tenants = "all" if scope.tenants == ALL_TENANTS else ", ".join(scope.tenants)
+    records = ", ".join(f"{name} {one['records']:,}" for name, one in collections)
+    yield f"  gateway     {scope.cluster}/{scope.gateway}"
+    yield from beside("  tenants     ", tenants)
+    yield f"  generation  {head.generation}"
+    yield f"  version     {head.version}"
+    yield from beside("  records     ", records or "none")
+
+
+_FILE = argument("file", metavar="FILE", type=Path, help="the bundle")
+ACTIONS = {
+    "make": action(
+        "write the present state to a file",
+        _FILE,
+        argument("--gateway", metavar="ID", help="only what this gateway apart gets"),
+    ),
+    "check": action(
+        "make the checks of a gateway; exit with 1 if it would refuse the file",
+        _FILE,
+        argument(
+            "--key",
+            metavar="KEY",
+            action="append",
+            type=checked(PublicKey.parse),
+            help="the cluster's public key, ed25519:...; may be given again",
+        ),
+        argument("--cluster", metavar="ID", help="the cluster that it must be for"),
+        argument("--gateway", metavar="ID", help="the gateway that it must be for"),
+        argument(
+            "--seen",
+            metavar="N",
+            type=between(0, COUNTS[-1]),
+            default=0,
+            help="the highest generation that the gateway has had",
+        ),
+        argument("--seen-version", metavar="VERSION", help="the version of that generation"),
+        argument("--plugins", metavar="DIR", type=Path, help="the gateway's plugins.dir"),
+    ),
+    "diff": action(
+        "show the records that differ: + new, ~ changed, - deleted",
+        _FILE,
+        argument("other", metavar="LATER", type=Path, nargs="?", help="default: the present state"),
+        argument("--exit-code", action="store_true", help="exit with 1 if any record differs"),
+    ),
+}

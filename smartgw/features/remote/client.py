@@ -1,0 +1,142 @@
+"""The requests of a gateway apart to its sources (contract 16.9)."""
+
+import asyncio
+import ssl
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import aiohttp
+
+from smartgw.base.http_client import GivenAddresses
+from smartgw.base.settings.load import Settings
+from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.features.tenants.records import token_digest
+from smartgw.state.disk.bundle import BUNDLE, GENERATION_FIELD, POLL_SECONDS
+from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.resolver import CachingResolver
+
+_POLL: Final = aiohttp.ClientTimeout(total=600, connect=5, sock_read=POLL_SECONDS + 10)
+_REPORT: Final = aiohttp.ClientTimeout(total=5)
+_MAX_ERROR: Final = 4096
+
+
+class SourceAway(Exception):
+    """A source gave no answer that can be used. The message names it, and says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceAnswer:
+    """A bundle or a difference, or None if nothing is new.
+
+    `generation` and `age`, in seconds, are those of the source's state. Nobody has signed them.
+    """
+
+    data: bytes | None
+    generation: int
+    age: int
+
+
+class SourceClient:
+    """Asks one of the sources in the settings at a time. Create it in its loop, and `close` it.
+
+    Raises OSError if the files for TLS cannot be used.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        state = settings.state
+        assert state.token_file is not None, "the settings name it"
+        self._urls, self._token_file = [*state.sources], state.token_file
+        self._path = f"/api/v3/gateways/{settings.gateway}"
+        tls = ssl.create_default_context(cafile=state.tls_ca)
+        self._prover: CertificateProver | None = None
+        if state.cert_file is not None:
+            try:
+                self._prover = CertificateProver(state.cert_file.read_bytes())
+            except (TypeError, ValueError) as error:  # the first: a key with a password
+                raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
+            tls.load_cert_chain(state.cert_file)
+        resolver = GivenAddresses(CachingResolver().resolve)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls, resolver=resolver),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            headers={"Accept-Encoding": "identity"},
+            auto_decompress=False,
+        )
+
+    @property
+    def url(self) -> str:
+        """The source that is asked."""
+        return self._urls[0].rstrip("/")
+
+    def turn(self) -> None:
+        """Ask the next source from now on."""
+        self._urls.append(self._urls.pop(0))
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.close()
+
+    async def poll(self, query: Mapping[str, str | int]) -> SourceAnswer:
+        """Wait for the next bundle. Raises SourceAway."""
+        return await self._ask("bundle", query, None)
+
+    async def report(self, report: bytes) -> None:
+        """Send a report in JSON. Raises SourceAway."""
+        await self._ask("report", {}, report)
+
+    async def _ask(
+        self, what: str, query: Mapping[str, str | int], body: bytes | None
+    ) -> SourceAnswer:
+        url = self.url
+        try:
+            # Each time, so that a rotation needs no restart.
+            token = (await asyncio.to_thread(self._token_file.read_text)).strip()
+            if not token.isascii() or not token.isprintable():
+                raise SourceAway(f"{self._token_file} must have the token alone")
+            fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+            if self._prover is not None:
+                fields[PROOF_FIELD] = self._prover.proof(token_digest(token), time.time())
+            async with self._session.request(
+                "GET" if body is None else "POST",
+                f"{url}{self._path}/{what}",
+                params=query,
+                data=body,
+                headers=fields,
+                timeout=_POLL if body is None else _REPORT,
+                allow_redirects=False,
+            ) as response:
+                if response.status not in (200, 204, 304):
+                    raise SourceAway(f"{url} {await _refusal(response)}")
+                data = await _content(response, BUNDLE.most) if response.status == 200 else None
+                return SourceAnswer(
+                    data, _number(response, GENERATION_FIELD), _number(response, "Age")
+                )
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            why = str(error) if isinstance(error, OSError) else ""
+            raise SourceAway(f"{url}: {why or type(error).__name__}") from None
+
+
+async def _content(response: aiohttp.ClientResponse, most: int) -> bytes:
+    """Return the body. A longer one than `most` is cut somewhere behind that."""
+    data = bytearray()
+    while len(data) <= most and (part := await response.content.readany()):
+        data += part
+    return bytes(data)
+
+
+def _number(response: aiohttp.ClientResponse, name: str) -> int:
+    text = response.headers.get(name, "")
+    return int(text) if text.isdecimal() and len(text) < 16 else 0
+
+
+async def _refusal(response: aiohttp.ClientResponse) -> str:
+    if response.status == 401:
+        return "does not accept this gateway's id, token or certificate"
+    try:
+        error = parse_object(await _content(response, _MAX_ERROR)).get("error")
+    except ValueError:
+        error = None
+    message = f": {str(error.get('message'))[:200]!a}" if isinstance(error, dict) else ""
+    return f"answers {response.status}{message}"

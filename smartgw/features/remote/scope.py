@@ -1,0 +1,160 @@
+"""Selects the records that a gateway apart gets (contract 16.9).
+
+These are its tenants' records, their apps with rules, domains, keys, secrets and rollouts, the
+plugins of all apps, and the hosts of its cluster as far as they may serve these apps.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from smartgw.features.apps.rule_records import PLATFORM, rules_key
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.rollouts.rollout import keys_for
+from smartgw.features.tenants.records import Secret, Tenant
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
+from smartgw.state.desired import Desired, Skipped, value_of
+from smartgw.state.disk.checksums import Checksums
+from smartgw.state.kinds import App, RecordKind, app_key, encode, key_of, kind_of
+from smartgw_hosts.protocol.enrolment import Enrolment, allows
+from smartgw_hosts.protocol.strict_json import parse_object
+
+_OF_TENANTS: Final = frozenset(
+    (RecordKind.APPS, RecordKind.KEYS, RecordKind.SECRETS, RecordKind.TENANTS)
+)
+_OF_APPS: Final[dict[str, int]] = {
+    RecordKind.RULES: 0,
+    RecordKind.RULE_PARTS: 0,
+    RecordKind.DOMAINS: -1,
+}
+"""For the kinds that go with an app: which word behind the kind names it."""
+_OF_HOSTS: Final = frozenset((RecordKind.ENROLMENTS, RecordKind.TOKENS))
+_ALL_APPS: Final = rules_key(PLATFORM).partition(".")[2]
+
+
+class Portion:
+    """The part of the state for some tenants in a cluster, as `values` and their `checksums`."""
+
+    def __init__(self, cluster: str, tenants: Collection[str]) -> None:
+        self.values: dict[str, bytes] = {}
+        self.checksums = Checksums()
+        self._cluster, self._tenants = cluster, frozenset(tenants)
+        self._desired = Desired()
+        self._apps: set[str] = set()
+        self._with_app: defaultdict[str, set[str]] = defaultdict(set)
+        self._host_keys: set[str] = set()
+        self._matches: dict[str, str | None] = {}
+        self._enrolments: dict[str, bytes] = {}
+        self._derived: dict[str, bytes | None] = {}
+
+    def follow(self, desired: Desired) -> None:
+        """Become the portion of another state, at the cost of what differs."""
+        keys = set(desired.records.differing(self._desired.records))
+        before, self._desired = self._desired, desired
+        moved = self._follow_apps(before, keys)
+        keys.update(map(app_key, desired.deployed.differing(before.deployed)))
+        hosts = {key for key in keys if kind_of(key) in _OF_HOSTS}
+        if hosts or moved:
+            self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
+            self._follow_hosts(moved & self._apps)
+        keys |= self._follow_dependents(keys)
+        # The plugins of all apps run there too, and need their secrets.
+        copied = (*desired.secret_keys(PLATFORM).values(), *keys_for(desired, self._tenants))
+        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
+        wanted = {key: self._value(key) if self._has(key) else None for key in keys}
+        wanted |= dict.fromkeys(self._derived) | derived
+        self._derived = derived
+        changed = {key: value for key, value in wanted.items() if self.values.get(key) != value}
+        self.checksums = self.checksums.changed(changed)
+        for key, value in changed.items():
+            if value is None:
+                del self.values[key]
+            else:
+                self.values[key] = value
+
+    def _value(self, key: str) -> bytes | None:
+        record = self._desired.record(key)
+        if isinstance(record, App) and self._desired.is_catalog_only(record.app_id):
+            # The catalog that closes the app may belong to a tenant outside the portion.
+            return encode(record.as_internal())
+        return value_of(self._desired.records.get(key))
+
+    def _has(self, key: str) -> bool:
+        kind = kind_of(key)
+        if kind in _OF_APPS:
+            app = _app_word(key)
+            return app == _ALL_APPS or self._has(f"{RecordKind.APPS}.{app}")
+        return kind in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
+
+    def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
+        """Return the apps that have joined or left the portion."""
+        apps = (self._desired.record(key) or before.record(key) for key in keys)
+        moved = {
+            app.app_id
+            for app in apps
+            if isinstance(app, App)
+            and (self._desired.tenant_of(app.app_id) in self._tenants) != (app.app_id in self._apps)
+        }
+        self._apps ^= moved
+        return moved
+
+    def _follow_dependents(self, keys: Collection[str]) -> set[str]:
+        """Return the keys of the records that go with the apps among `keys`."""
+        for key in keys:
+            if kind_of(key) in _OF_APPS:
+                app = f"{RecordKind.APPS}.{_app_word(key)}"
+                dependents = self._with_app[app]
+                (dependents.add if key in self._desired.records else dependents.discard)(key)
+                if not dependents:
+                    del self._with_app[app]
+        return {dependent for key in keys for dependent in self._with_app.get(key, ())}
+
+    def _follow_hosts(self, joined: Collection[str]) -> None:
+        """Cut each enrolment down to the patterns that fit an app of the portion."""
+        enrolments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
+        patterns = {pattern for one in enrolments.values() for pattern in one.apps}
+        self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
+        self._enrolments = {
+            key: encode(replace(one, apps=apps))
+            for key, one in enrolments.items()
+            if (apps := tuple(filter(self._matches.get, one.apps)))
+        }
+
+    def _enrolled(self) -> Iterator[Enrolment]:
+        """Yield the enrolments by tokens, then those that count before them."""
+        for record in map(self._desired.record, sorted(self._host_keys, key=_tokens_first)):
+            if isinstance(record, EnrolmentToken):
+                yield from record.enrolments
+            elif isinstance(record, Enrolment):
+                yield record
+
+    def _match(self, pattern: str, joined: Collection[str]) -> str | None:
+        """Return an app of the portion that fits a pattern, or None."""
+        known = self._matches.get(pattern, "") if "*" in pattern else pattern
+        if known in self._apps:
+            return known
+        if "*" not in pattern:
+            return None
+        apps = joined if known is None else self._apps
+        return next((app for app in apps if allows((pattern,), app)), None)
+
+
+def _tokens_first(key: str) -> tuple[bool, str]:
+    return kind_of(key) == RecordKind.ENROLMENTS, key
+
+
+def _tenant(desired: Desired, key: str) -> str | None:
+    """Return the tenant that a record names. A gateway apart may read more forms than this one."""
+    found, record = desired.records.get(key), desired.record(key)
+    if isinstance(found, Skipped) and found.newer:
+        tenant = parse_object(found.value).get("tenant", DEFAULT_TENANT)
+        return tenant if isinstance(tenant, str) else None
+    if isinstance(record, App):
+        return record.belongs_to
+    return record.tenant if isinstance(record, ApiKey | Secret | Tenant) else None
+
+
+def _app_word(key: str) -> str:
+    kind, _, rest = key.partition(".")
+    return rest.split(".")[_OF_APPS[kind]]

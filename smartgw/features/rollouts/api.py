@@ -1,0 +1,403 @@
+"""The API's operations that show and steer rollouts (contract 16.12, 16.15)."""
+
+import contextlib
+import re
+import time
+from functools import partial
+from typing import Any, Final
+
+from pydantic import Field
+
+from smartgw.base.rights import Right
+from smartgw.control.api import models
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Model
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import no_state, not_stored
+from smartgw.control.api.responses import ApiError, BadBody, rfc3339
+from smartgw.control.api.rights import need, unknown
+from smartgw.control.feature import GatewayView
+from smartgw.control.health.events import named
+from smartgw.features.changes.api.document import name_of, pointer_to
+from smartgw.features.dns.records import is_inventory
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.rollouts.leader import RolloutEvents, advance
+from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.models import RolloutList, RolloutView
+from smartgw.features.rollouts.progress import RolloutState
+from smartgw.features.rollouts.records import FIRST
+from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.rollout import (
+    MAX_KEPT,
+    Rollout,
+    generation_of,
+    rollout_in,
+    rollouts_in,
+)
+from smartgw.features.rollouts.service import Rollouts
+from smartgw.features.rollouts.strategy import Strategy, fitted
+from smartgw.features.rollouts.writes import (
+    check_order,
+    check_room,
+    next_id,
+    opening,
+    split,
+    written_by,
+)
+from smartgw.features.tenants.ownership import tenants_of
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
+from smartgw.state.kinds import RecordKind, app_key, kind_of
+
+_NAMED: Final = 20
+"""Records whose names a rollout keeps."""
+_GATEWAY: Final = re.compile(r"^\S+/\S+")
+_SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
+_MISSING = ResponseSpec(404, "There is no such rollout.", models.Error)
+_REFUSED = ResponseSpec(409, "That does not fit its state.", models.Error)
+_AWAY = ResponseSpec(503, "The shared state is away.", models.Error)
+
+
+class PromotedWave(Model):
+    """Makes it safe to repeat a promotion."""
+
+    wave: int = Field(
+        default=0, ge=0, le=100, examples=[1], description="Only if this wave was told last."
+    )
+
+
+class GoneGateway(Model):
+    """A gateway that will not come back."""
+
+    gateway: str = Field(
+        default="", max_length=600, examples=["eu-1/gw-2"], description="As the rollout names it."
+    )
+
+
+LIST = Operation(
+    "list_rollouts",
+    "GET",
+    "/api/v3/rollouts",
+    "The rollouts",
+    f"Those under way and the last {MAX_KEPT}. A change with `rollout` makes one.",
+    "changes",
+    Access.SERVICE,
+    (ResponseSpec(200, "The rollouts.", RolloutList), _AWAY),
+    about=About.TENANTS,
+)
+SHOW = Operation(
+    "get_rollout",
+    "GET",
+    "/api/v3/rollouts/{rollout_id}",
+    "A rollout",
+    "Its state, the answer of each gateway, and the traffic under the old and the new rules.",
+    "changes",
+    Access.SERVICE,
+    (_SHOWN, _MISSING, _AWAY),
+    about=About.TENANTS,
+)
+REMOVE = Operation(
+    "remove_from_rollout",
+    "POST",
+    f"{SHOW.path}/remove",
+    "Let a rollout go on without a gateway that is gone",
+    "It must have been silent for 60 s, or for `answer_within` if that is less: else 409 "
+    "`not_silent`. If it returns, it belongs to the last wave.",
+    "changes",
+    Access.SERVICE,
+    (_SHOWN, _MISSING, _REFUSED, _AWAY),
+    query=GoneGateway,
+    right=Right.ROLLOUT,
+)
+_ACTS: Final = {
+    "approve": "The caller counts once. Its author gets 409 `own_change`.",
+    "start": "Tells the first wave. Without enough approvals this is 409 `not_approved`.",
+    "promote": "Tells the next wave. Unless the rollout is paused, this is 409 `wave_open`.",
+    "retry": "Asks the failed gateways again. Unless it has stopped, this is 409 `not_stopped`.",
+    "abort": "All gateways go back to the old rules, and the change is dropped.",
+}
+_NEXT: Final = {
+    RolloutState.WAITING: ["start", "abort"],
+    RolloutState.RUNNING: ["abort"],
+    RolloutState.PAUSED: ["promote", "abort"],
+    RolloutState.STOPPED: ["retry", "abort"],
+}
+
+
+def _operation(act: str) -> Operation:
+    return Operation(
+        f"{act}_rollout",
+        "POST",
+        f"{SHOW.path}/{act}",
+        f"{act.capitalize()} a rollout",
+        f"{_ACTS[act]} After its end, each act is 409 `over`.",
+        "changes",
+        Access.SERVICE,
+        (_SHOWN, _MISSING, _REFUSED, _AWAY),
+        query=PromotedWave if act == "promote" else None,
+        right=Right.APPROVE if act == "approve" else Right.ROLLOUT,
+        about=About.TENANTS,
+    )
+
+
+class RolloutsApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+        self._gateway, self._audit = gateway, audit
+        self.bounds: tuple[Bound, ...] = (
+            (LIST, self._list),
+            (SHOW, self._show),
+            (REMOVE, self._remove),
+            *((_operation(act), partial(self._act, act)) for act in _ACTS),
+        )
+
+    async def open(
+        self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
+    ) -> tuple[Committed, dict[str, Any] | None]:
+        """Store the facts of a change, and a rollout for the rest.
+
+        Return the whole change, and the rollout unless nothing is left for one. Raises BadBody and
+        the errors of `DurableState.commit`.
+        """
+        need(call.service.rights, Right.ROLLOUT)
+        durable, rollouts = self._parts()
+        self._gateway.watch.report_now()  # it may not have told yet that it is drained
+        least = max(strategy.approvals, self._gateway.settings.rollouts.approvals)
+        strategy = strategy.model_copy(update={"approvals": least})
+        limited_to = call.service.rights.tenants
+        made: Rollout | None = None
+
+        def pin(desired: Desired) -> StateChange:
+            nonlocal made
+            made = None
+            change = desired.differing(plan(desired))
+            # Again in the write that pins it, or concurrent rollouts could exceed a quota together.
+            for check in durable.checks:
+                check(desired, change)
+            facts, rest = self._split(desired, change)
+            if not rest:
+                return facts
+            check_order(desired, facts, rest)
+            _check_domains(desired, facts)
+            tenants = _tenants(desired, rest)
+            gateways = rollouts.hearing.present(tenants, time.monotonic())
+            _check_waves(strategy, gateways)
+            if call.sees(None):
+                # A tenant may run a remote gateway, which must not fail the operator's rollout.
+                members = {*rollouts.hearing.present(None, time.monotonic()), *_named(strategy)}
+                gateways = [name for name in gateways if name in members]
+            rollout_id, now = next_id(desired), time.time()
+            keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
+            chosen = fitted(strategy, gateways)
+            made = Rollout(
+                id=rollout_id,
+                created=now,
+                strategy=chosen,
+                progress=planned(rollout_id, chosen, gateways, desired.generation, now),
+                author=call.service.subject,
+                author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
+                request_id=call.request_id,
+                note=note,
+                tenants=tenants,
+                by_operator=call.sees(None),
+                keys=tuple(keys[:_NAMED]),
+                records=len(keys),
+            )
+            if not call.sees(None):
+                check_room(desired, tenants or ())
+            return {**facts, **opening(desired, made, rest)}
+
+        with written_by():
+            # What could not be stored in the end must not begin.
+            whole = await durable.commit(plan, dry_run=True)
+            if rollouts.lease is not None and not dry_run:
+                await rollouts.lease.claim()  # nor what nobody could lead
+            stored = await durable.commit(pin, dry_run=dry_run)
+        shown = None if made is None or dry_run else self._view(call, made)
+        return Committed(stored.generation, whole.before, whole.change), shown
+
+    def at_once(self, committed: Committed) -> list[str]:
+        """Return a line for each record of a change whose facts do not wait for its rollout."""
+        facts, _ = self._split(committed.before, committed.change)
+        return [
+            f"{name_of(key)}: its facts are in force at once; an abort leaves them"
+            for key in facts
+            if not is_inventory(key)
+        ]
+
+    def _split(self, desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
+        return split(desired, change, announced=self._gateway.settings.apps == "announced")
+
+    async def _list(self, call: Call) -> Reply:
+        call.need()
+        durable, rollouts = self._parts()
+        desired = durable.desired
+        seen = (one for one in rollouts_in(desired) if _sees(call, one))
+        return Reply({"rollouts": [_summary(call, one, desired, rollouts.hearing) for one in seen]})
+
+    async def _show(self, call: Call) -> Reply:
+        with contextlib.suppress(ApiError):
+            return Reply(self._view(call, self._find(call)))
+        # Another gateway may have made it a moment ago.
+        with contextlib.suppress(StateUnavailable):
+            await self._parts()[0].look()
+        return Reply(self._view(call, self._find(call)))
+
+    async def _act(self, act: str, call: Call) -> Reply:
+        def do(machine: RolloutMachine, rollout: Rollout) -> None:
+            machine.act(act, call.service.subject, rollout.author)
+            if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
+                raise ActRefused("wave_open", f"wave {rollout.progress.wave} was told last")
+
+        return await self._steer(call, act, do)
+
+    async def _remove(self, call: Call) -> Reply:
+        def do(machine: RolloutMachine, rollout: Rollout) -> None:
+            self._parts()[1].hearing.remove(machine, rollout, call.query.gateway, time.monotonic())
+
+        return await self._steer(call, "remove", do, removed=call.query.gateway)
+
+    async def _steer(self, call: Call, act: str, do: RolloutEvents, **about: str) -> Reply:
+        durable, _ = self._parts()
+        try:
+            await durable.look()
+            before = self._find(call)
+            after = await advance(durable, before.id, do) or before
+        except ActRefused as refused:
+            raise ApiError(409, refused.reason, str(refused)) from None
+        except StateUnavailable as error:
+            raise not_stored(error) from None
+        if after != before:
+            members = {"state", "wave", "approved_by"}
+            told = (
+                one.progress.model_dump(mode="json", include=members) for one in (before, after)
+            )
+            subject = {"rollout": after.id, **about}
+            await self._audit.note(call.service, call.request_id, f"rollout.{act}", subject, *told)
+        return Reply(self._view(call, after))
+
+    def _find(self, call: Call) -> Rollout:
+        rollout_id = call.path["rollout_id"]
+        rollout = rollout_in(self._parts()[0].desired, rollout_id)
+        if rollout is not None and rollout.tenants is None:
+            call.allow(None)
+        if rollout is None or not _sees(call, rollout):
+            raise unknown("rollout", rollout_id)
+        call.need()
+        return rollout
+
+    def _view(self, call: Call, rollout: Rollout) -> dict[str, Any]:
+        """Return a rollout as `RolloutView`. A tenant sees only its own remote gateways."""
+        (durable, rollouts), progress = self._parts(), rollout.progress
+        hearing, platform = rollouts.hearing, call.sees(None)
+        said, (new, old) = hearing.said(rollout), hearing.traffic(rollout)
+        compared = progress.wave and progress.state in _NEXT
+        over = not generation_of(durable.desired, rollout.id, FIRST)
+        own = {
+            name
+            for name, tenants in hearing.remote_gateways().items()
+            if all(map(call.sees, tenants))
+        }
+        gateways = [
+            {
+                "gateway": name,
+                "wave": member.shares.count(0),
+                "callers": progress.share(name),
+                "answer": member.answer,
+                "refusal": said[name].refusal if name in said else "",
+            }
+            for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
+            if platform or name in own
+        ]
+        return {
+            **_summary(call, rollout, durable.desired, hearing),
+            "strategy": rollout.strategy.model_dump(),
+            "approved_by": progress.approved_by,
+            "leader": hearing.leader(time.monotonic()) if platform and not over else None,
+            "gateways": gateways,
+            "hidden_gateways": len(progress.members) - len(gateways),
+            "traffic": {"new": new._asdict(), "old": old._asdict()} if compared else None,
+        }
+
+    def _parts(self) -> tuple[DurableState, Rollouts]:
+        durable, rollouts = self._gateway.durable, self._gateway.rollouts
+        if durable is None or rollouts is None:
+            raise no_state()
+        return durable, rollouts
+
+
+def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -> dict[str, Any]:
+    """Return a rollout as `RolloutSummary`."""
+    progress = rollout.progress
+    state, acts = progress.state, _NEXT.get(progress.state, [])
+    if state is RolloutState.WAITING and len(progress.approved_by) < rollout.strategy.approvals:
+        acts = ["approve", "abort"]
+    if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST):
+        state = RolloutState.RUNNING  # until its records are stored
+    why = progress.why if call.sees(None) else _GATEWAY.sub("a gateway", progress.why)
+    return {
+        "id": rollout.id,
+        "state": state,
+        "wave": progress.wave,
+        "waves": progress.waves,
+        "generation": rollout.stored_as or progress.generation,
+        "why": why or hearing.why_not_promoted(rollout, time.time()),
+        "records": [*map(name_of, rollout.keys)],
+        "record_count": rollout.records,
+        "author": rollout.author,
+        "note": rollout.note,
+        "created_at": rfc3339(rollout.created),
+        "changed_at": rfc3339(progress.since),
+        "acts": acts,
+    }
+
+
+def _check_domains(desired: Desired, facts: StateChange) -> None:
+    """Raise BadBody for a domain of an app that exists only once the rollout is complete."""
+    for key, claim in facts.items():
+        if not isinstance(claim, DomainClaim):
+            continue
+        if facts.get(app_key(claim.app_id), desired.app(claim.app_id)) is None:
+            message = (
+                f"domains are claimed at once, but app {claim.app_id} is not registered until the "
+                "rollout is complete; add the domain afterward, or apply without a rollout"
+            )
+            raise BadBody((pointer_to(key), message))
+
+
+def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
+    """Raise BadBody for an unknown gateway. Its wave would be left out, and the next be first."""
+    for number, wave in enumerate(strategy.waves or ()):
+        if isinstance(wave.gateways, list) and (others := {*wave.gateways} - {*gateways}):
+            message = f"{named(others)}: write cluster/gateway, as smartgw gateways lists them"
+            raise BadBody((f"/rollout/waves/{number}/gateways", message))
+
+
+def _named(strategy: Strategy) -> list[str]:
+    """Return the gateways that the waves of a strategy name explicitly."""
+    lists = (wave.gateways for wave in strategy.waves or () if isinstance(wave.gateways, list))
+    return [name for names in lists for name in names]
+
+
+def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:
+    """Return whose records a change writes or deletes, or None if some are the platform's."""
+    owners = [
+        tenants_of(state, record)
+        for state in (desired, desired.after(change)[0])
+        for key in change
+        if (record := state.record(key)) is not None
+    ]
+    return tuple(sorted({name for some in owners for name in some})) if all(owners) else None
+
+
+def _sees(call: Call, rollout: Rollout) -> bool:
+    return all(map(call.sees, rollout.tenants or (None,)))

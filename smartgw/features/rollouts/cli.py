@@ -1,0 +1,243 @@
+"""`smartgw rollout`: shows rollouts, and starts, promotes or aborts one (contract 16.12)."""
+
+import argparse
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+from smartgw.cli import progress
+from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, ask_any, done, endpoints
+from smartgw.cli.errors import CommandError
+from smartgw.cli.output import beside, duration, listing, plural, show, tell
+from smartgw.cli.parser import argument, between
+
+HELP = "show changes on their way through the gateways; promote or abort one"
+EXAMPLES = f"""\
+`smartgw apply FILE --rollout canary` makes a rollout. It pauses after each wave, and rolls back by
+itself if a gateway refuses it or requests go wrong.
+
+An act waits until the gateways have answered. The exit code is 1 if the rollout has failed. Ctrl-C
+ends the waiting, not the rollout.
+
+{WHERE}
+examples:
+  smartgw rollout                  all rollouts, the newest first
+  smartgw rollout r-12             its gateways and its traffic
+  smartgw rollout r-12 promote     tell the next wave
+  smartgw rollout r-12 abort       back to the old rules everywhere
+  smartgw rollout r-12 --watch     wait for its end
+  smartgw rollout r-12 remove eu-1/gw-2
+"""
+ARGUMENTS = (
+    *GATEWAY,
+    argument("id", metavar="ID", nargs="?", help="the rollout (default: list all)"),
+    argument(
+        "act",
+        metavar="ACT",
+        nargs="?",
+        choices=("start", "approve", "promote", "retry", "abort", "remove"),
+        help="start, approve, promote, retry, abort or remove",
+    ),
+    argument("gone", metavar="GATEWAY", nargs="?", help="to remove: one that will not come back"),
+    argument("--watch", action="store_true", help="wait until it is over, or has stopped"),
+)
+OPTIONS: Final = (
+    argument(
+        "--rollout",
+        metavar="STRATEGY",
+        choices=("immediate", "staged", "canary"),
+        help="take it through the gateways in waves: immediate, staged (a tenth, half, all) or "
+        "canary (a tenth of one gateway's callers, then all)",
+    ),
+    argument(
+        "--promote-after",
+        metavar="SECONDS",
+        type=between(0, 2_592_000),
+        help="promote each wave after this pause once enough requests have tried it, and wait for "
+        "the rollout to end",
+    ),
+    argument(
+        "--min-requests",
+        metavar="N",
+        type=between(1, 10**9),
+        help="requests that must try a wave before it is evaluated or promoted (default: 200)",
+    ),
+    argument("--no-start", action="store_true", help="make the rollout, and let it wait"),
+)
+"""The options of commands that can make a rollout."""
+_PATH: Final = "/api/v3/rollouts"
+_ENDED: Final = ("complete", "rolled_back", "stopped")
+_FAILED: Final = ("rolling_back", "rolled_back", "stopped")
+_POLL_SECONDS: Final = 0.3
+_AWAY_SECONDS: Final = 30.0
+"""The gateway that is asked may restart, even because of the rollout."""
+
+Shown = Mapping[str, Any]
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args)
+    if args.id is None:
+        found = done(ask_any(gateways, "GET", _PATH)[1])
+        tell(found, _table(found["rollouts"]), as_json=args.json)
+        return 0
+    if (args.act == "remove") != (args.gone is not None):
+        raise CommandError("only remove names a gateway: smartgw rollout ID remove CLUSTER/GATEWAY")
+    act = args.act if args.gone is None else f"remove?gateway={quote(args.gone, safe='')}"
+    rollout = _ask(gateways, args.id, act)
+    waits = args.watch or args.act is not None
+    if waits:
+        rollout = _follow(gateways, rollout, to_the_end=args.watch)
+    tell(rollout, _lines(rollout), as_json=args.json)
+    return int(waits and args.act != "abort" and _has_failed(rollout))
+
+
+def asked(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
+    """Return the member `rollout` of a change, if any: the `OPTIONS` over what a file has."""
+    has_options = args.no_start or args.min_requests or args.promote_after is not None
+    if has_options and not (args.rollout or written):
+        options = "--min-requests, --promote-after and --no-start"
+        raise CommandError(f"{options} are for a rollout; add --rollout canary")
+    wanted = {"strategy": written} if isinstance(written, str) else written or {}
+    if isinstance(wanted, dict):
+        if args.rollout is not None:
+            wanted = {**wanted, "strategy": args.rollout, "waves": None}
+        if args.promote_after is not None:
+            wanted = {**wanted, "promote_after": args.promote_after}
+        if args.min_requests is not None:
+            wanted = {**wanted, "min_requests": args.min_requests}
+    return {"rollout": wanted} if wanted else {}
+
+
+def begin(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
+    """Start the rollout of a change unless it must wait. Print both, and return the exit code."""
+    gateways, rollout = endpoints(args), applied["rollout"]
+    if not args.json:
+        show((*described, ""))
+    if not args.no_start and "start" in rollout["acts"]:
+        by_itself = rollout["strategy"]["promote_after"] is not None
+        rollout = _ask(gateways, rollout["id"], "start")
+        rollout = _follow(gateways, rollout, args.timeout, to_the_end=by_itself)
+    tell({**applied, "rollout": rollout}, _lines(rollout), as_json=args.json)
+    return int(_has_failed(rollout))
+
+
+def _has_failed(rollout: Shown) -> bool:
+    """Return whether a rollout has stopped, or goes back."""
+    return rollout["state"] in _FAILED
+
+
+def _ask(gateways: Sequence[ApiEndpoint], rollout_id: str, act: str | None = None) -> Any:
+    path = f"{_PATH}/{quote(rollout_id, safe='')}"
+    if act is None:
+        return done(ask_any(gateways, "GET", path)[1])
+    return done(ask_any(gateways, "POST", f"{path}/{act}")[1])
+
+
+def _follow(
+    gateways: Sequence[ApiEndpoint], rollout: Shown, most: int | None = None, *, to_the_end: bool
+) -> Shown:
+    """Wait for a rollout, at `most` some seconds. Raises CommandError."""
+    begun = answered_at = time.monotonic()
+    explained_wave = 0
+    try:
+        while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
+            # A pipeline has no progress line, and its log should show why it is waiting.
+            if rollout["state"] == "paused" and rollout["why"] and rollout["wave"] > explained_wave:
+                explained_wave = rollout["wave"]
+                progress.clear()
+                print(f"Rollout {rollout['id']} is waiting: {rollout['why']}", file=sys.stderr)
+            if most is not None and time.monotonic() > begun + most:
+                raise CommandError(
+                    f"stopped waiting after {most} s, but the rollout is still in progress; see: "
+                    f"smartgw rollout {rollout['id']}"
+                )
+            answers = [one["answer"] for one in rollout["gateways"] if one["answer"] != "untold"]
+            progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
+            time.sleep(_POLL_SECONDS)
+            try:
+                rollout, answered_at = _ask(gateways, rollout["id"]), time.monotonic()
+            except CommandError:
+                if time.monotonic() > answered_at + _AWAY_SECONDS:
+                    raise
+    finally:
+        progress.clear()
+    return rollout
+
+
+def _is_busy(rollout: Shown) -> bool:
+    """Return whether the state will soon change by itself. Failed gateways may need somebody."""
+    answers = {one["answer"] for one in rollout["gateways"]}
+    goes_on = "pending" in answers or not answers & {"refused", "silent"}
+    return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and goes_on)
+
+
+def _title(rollout: Shown) -> str:
+    wave = f", wave {rollout['wave']} of {rollout['waves']}" if rollout["wave"] else ""
+    return f"Rollout {rollout['id']}: {rollout['state'].replace('_', ' ')}{wave}"
+
+
+def _lines(rollout: Shown) -> Iterator[str]:
+    """Yield a rollout for people: its state, its gateways, and what can be done next."""
+    yield _title(rollout)
+    strategy, approvers = rollout["strategy"], rollout["approved_by"]
+    approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
+    pause = strategy["promote_after"] if rollout["state"] == "paused" else None
+    tried = f"{strategy['min_requests']:,} requests under the new rules"
+    facts = {
+        "why": rollout["why"],
+        "changes": _records(rollout, 8),
+        "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
+        "approvals": approvals if approvers or strategy["approvals"] else "",
+        "goes on": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
+        **{
+            f"{side} rules": f"{count['wrong']:,} of {count['requests']:,} requests went wrong"
+            for side, count in (rollout["traffic"] or {}).items()
+            if count["requests"]
+        },
+    }
+    for name, text in facts.items():
+        if text:
+            yield from beside(f"  {name:<10} ", text)
+    rows = [
+        (
+            *(one["gateway"], str(one["wave"]), f"{one['callers']} %"),
+            ": ".join(filter(None, (one["answer"], one["refusal"]))),
+        )
+        for one in rollout["gateways"]
+    ]
+    yield ""
+    hidden = rollout.get("hidden_gateways", 0)
+    if rows or not hidden:
+        heads = ("GATEWAY", "FROM WAVE", "CALLERS", "ANSWER")
+        yield from listing(heads, rows, "no gateway is left")
+    if hidden:
+        yield f"Not listed: {plural(hidden, 'gateways')} of the platform."
+    acts = [*rollout["acts"]]
+    if acts:
+        silent = (one["gateway"] for one in rollout["gateways"] if one["answer"] == "silent")
+        acts += (f"remove {name}" for name in silent)
+    steps = [f"smartgw rollout {rollout['id']} {act}" for act in acts]
+    if steps:
+        yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
+    elif rollout["state"] == "complete":
+        yield from ("", f"To undo it: smartgw rollback {rollout['generation']}")
+
+
+def _records(rollout: Shown, most: int) -> str:
+    more = rollout["record_count"] - most
+    return ", ".join(rollout["records"][:most]) + (f" and {more} more" if more > 0 else "")
+
+
+def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
+    rows = [
+        (
+            *(one["id"], one["state"], f"{one['wave']} of {one['waves']}"),
+            *(one["created_at"][:16].replace("T", " "), _records(one, 1)),
+        )
+        for one in rollouts
+    ]
+    nothing = "there is no rollout; smartgw apply FILE --rollout canary"
+    return listing(("ROLLOUT", "STATE", "WAVE", "MADE (UTC)", "CHANGES"), rows, nothing)

@@ -1,0 +1,1 @@
+"""Worker-side code: splits traffic between the two versions of a rollout."""

@@ -1,0 +1,230 @@
+"""The state machine of a rollout: events in, the next progress out (contract 16.11 to 16.15).
+
+Only the wave told last can fail. Nothing is complete until every gateway has acknowledged it.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from smartgw.features.rollouts.progress import RolloutProgress, RolloutState, WaveAnswer, WaveMember
+from smartgw.features.rollouts.strategy import ALL, Strategy, shares_by_wave
+from smartgw.features.rollouts.traffic import SideCount, is_worse
+
+ACTS: Final = ("start", "approve", "promote", "retry", "abort")
+_JUDGED: Final = (RolloutState.RUNNING, RolloutState.PAUSED)
+_MAX_APPROVERS: Final = 20
+
+
+class ActRefused(Exception):
+    """An operator's act does not fit the rollout's state. `reason` is the code of the 409."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def planned(
+    rollout_id: str, strategy: Strategy, gateways: Collection[str], generation: int, now: float
+) -> RolloutProgress:
+    """Return the progress of a new rollout, which waits for its start."""
+    waves = shares_by_wave(rollout_id, strategy, gateways)
+    members = {
+        name: WaveMember(shares=(0, *(wave[name] for wave in waves))) for name in sorted(gateways)
+    }
+    return RolloutProgress(waves=len(waves), generation=generation, since=now, members=members)
+
+
+def is_pause_over(strategy: Strategy, progress: RolloutProgress, now: float) -> bool:
+    """Return whether a rollout has been paused for `promote_after` seconds."""
+    if progress.state is not RolloutState.PAUSED or strategy.promote_after is None:
+        return False
+    return now - progress.since >= strategy.promote_after
+
+
+class RolloutMachine:
+    """Takes the events of one moment. `progress` then says what each gateway should have.
+
+    `generation` is that of the shared state, and `now` is in Unix seconds.
+    """
+
+    def __init__(
+        self, strategy: Strategy, progress: RolloutProgress, generation: int, now: float
+    ) -> None:
+        self.progress = progress
+        self._strategy = strategy
+        self._generation = generation
+        self._now = now
+
+    # ---- operators ----
+
+    def act(self, act: str, by: str, author: str) -> None:
+        """Do one of `ACTS`. Raises ActRefused. A second start or abort changes nothing."""
+        state = self.progress.state
+        if state.over:
+            raise ActRefused("over", f"the rollout is over: {state}")
+        match act, state:
+            case "approve", _:
+                self._approve(by, author)
+            case "start", RolloutState.WAITING:
+                self._start()
+            case "promote", RolloutState.PAUSED:
+                self._tell_next()
+            case "promote", _:
+                raise ActRefused("wave_open", f"only a paused rollout goes on; this is {state}")
+            case "retry", RolloutState.STOPPED:
+                self._set(why="")
+                self._tell(RolloutState.RUNNING, self._failed(self.progress.members))
+            case "retry", _:
+                raise ActRefused("not_stopped", f"only a stopped one is retried; this is {state}")
+            case "abort", _ if not state.undone:
+                self.roll_back("; ".join(filter(None, (self.progress.why, f"aborted by {by}"))))
+
+    def _approve(self, by: str, author: str) -> None:
+        if by == author:
+            raise ActRefused("own_change", "somebody else than its author must approve a change")
+        approvers = tuple(dict.fromkeys((*self.progress.approved_by, by)))
+        self._set(approved_by=approvers[:_MAX_APPROVERS])
+
+    def _start(self) -> None:
+        has, needs = len(self.progress.approved_by), self._strategy.approvals
+        if has < needs:
+            raise ActRefused("not_approved", f"the rollout has {has} of {needs} approvals")
+        self._set(generation=self._generation + 1)
+        self._tell_next()
+
+    # ---- gateways ----
+
+    def hear(self, answers: Mapping[str, WaveAnswer], refusals: Mapping[str, str]) -> None:
+        """Take answers by gateway, and why some refuse. Who was told nothing cannot fail."""
+        if not self.progress.state.over:
+            self._note({name: answers[name] for name in self._told() if name in answers})
+            self._judge(refusals)
+
+    def join(self, gateway: str) -> None:
+        """Add a new gateway to the last wave."""
+        progress = self.progress
+        if gateway in progress.members or progress.state.over or progress.state.undone:
+            return
+        answer = WaveAnswer.PENDING if progress.wave == progress.waves else WaveAnswer.UNTOLD
+        member = WaveMember(shares=(*[0] * progress.waves, ALL), answer=answer, joined=self._now)
+        self._set(members={**progress.members, gateway: member})
+
+    def leave(self, gateway: str) -> None:
+        """Forget a gateway that has left in order."""
+        if not self.progress.state.over:
+            members = self.progress.members.items()
+            self._set(members={name: member for name, member in members if name != gateway})
+            self._judge({})
+
+    def compare(self, new: SideCount, old: SideCount) -> None:
+        """Fail the wave if too many requests went wrong under the new rules."""
+        enough = new.requests >= self._strategy.min_requests
+        if self.progress.state in _JUDGED and enough and is_worse(new, old):
+            self._fail(
+                f"{new.wrong:,} of {new.requests:,} requests went wrong under the new rules, "
+                f"{old.wrong:,} of {old.requests:,} under the old"
+            )
+
+    # ---- time ----
+
+    def expire(self) -> None:
+        """Count the gateways as silent whose time for an answer is up."""
+        progress = self.progress
+        late = {
+            name: WaveAnswer.SILENT
+            for name, member in progress.members.items()
+            if member.answer is WaveAnswer.PENDING
+            or (member.answer is WaveAnswer.REFUSED and progress.state.undone)
+            if self._now - max(progress.since, member.joined) >= self._strategy.answer_within
+        }
+        self.hear(late, {})
+
+    def promote_if_due(self, requests: int) -> None:
+        """Start the next wave once the pause is over and enough requests have tried this wave.
+
+        Args:
+            requests: The number of requests under the new rules in the current wave.
+        """
+        due = is_pause_over(self._strategy, self.progress, self._now)
+        if due and requests >= self._strategy.min_requests:
+            self._tell_next()
+
+    # ---- transitions ----
+
+    def _judge(self, refusals: Mapping[str, str]) -> None:
+        progress = self.progress
+        answers = {member.answer for member in progress.members.values()}
+        if progress.state is RolloutState.ROLLING_BACK:
+            if not answers & {WaveAnswer.PENDING, WaveAnswer.REFUSED}:
+                self._enter(RolloutState.ROLLED_BACK)
+        elif progress.state in _JUDGED:
+            wave = self._wave()
+            failed = self._failed(wave)
+            if self._too_many(len(failed), len(wave)):
+                self._fail(self._blame(failed, refusals))
+            elif progress.wave == progress.waves:
+                if answers <= {WaveAnswer.ACKED}:
+                    self._enter(RolloutState.COMPLETE)
+            elif all(progress.members[name].answer is not WaveAnswer.PENDING for name in wave):
+                self._enter(RolloutState.PAUSED)
+
+    def _too_many(self, failed: int, of: int) -> bool:
+        most, share = self._strategy.max_failures, self._strategy.max_failure_share
+        return failed > most or (share is not None and 100 * failed > share * of)
+
+    def _blame(self, failed: list[str], refusals: Mapping[str, str]) -> str:
+        first, *others = failed
+        text = f"{first} was silent for {self._strategy.answer_within:g} s"
+        if self.progress.members[first].answer is WaveAnswer.REFUSED:
+            text = f"{first} refused it: {refusals.get(first, 'see its log')}"
+        return f"{text}; {len(others)} more failed" if others else text
+
+    def _fail(self, why: str) -> None:
+        if self._strategy.on_failure == "stop":
+            self._set(why=why)
+            self._enter(RolloutState.STOPPED)
+        else:
+            self.roll_back(why)
+
+    def roll_back(self, why: str) -> None:
+        """Tell the old rules to all gateways that were told the new ones."""
+        if self.progress.wave:
+            self._set(generation=self._generation + 1)
+        self._set(why=why)
+        self._tell(RolloutState.ROLLING_BACK, self._told())
+
+    def _tell_next(self) -> None:
+        self._set(wave=self.progress.wave + 1)
+        self._tell(RolloutState.RUNNING, self._wave())
+
+    def _tell(self, state: RolloutState, gateways: Iterable[str]) -> None:
+        self._set(state=state, step=self.progress.step + 1, since=self._now)
+        self._note(dict.fromkeys(gateways, WaveAnswer.PENDING))
+        self._judge({})
+
+    def _enter(self, state: RolloutState) -> None:
+        if state is not self.progress.state:
+            self._set(state=state, since=self._now)
+
+    def _note(self, answers: Mapping[str, WaveAnswer]) -> None:
+        members = self.progress.members
+        changed = {
+            name: members[name].model_copy(update={"answer": answer})
+            for name, answer in answers.items()
+            if answer is not members[name].answer
+        }
+        self._set(members=members | changed)
+
+    def _set(self, **changed: object) -> None:
+        self.progress = self.progress.model_copy(update=changed)
+
+    def _wave(self) -> list[str]:
+        progress = self.progress
+        return [name for name, member in progress.members.items() if member.is_in(progress.wave)]
+
+    def _told(self) -> list[str]:
+        members = self.progress.members.items()
+        return [name for name, member in members if member.answer is not WaveAnswer.UNTOLD]
+
+    def _failed(self, gateways: Iterable[str]) -> list[str]:
+        return [name for name in gateways if self.progress.members[name].answer.failed]

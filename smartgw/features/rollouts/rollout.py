@@ -1,0 +1,187 @@
+"""A rollout in the shared state: its head, and the records that it pins (contract 16.11).
+
+They lie beside the records in force until the rollout is complete. Both are compressed, so that
+the head of a thousand gateways fits into one record.
+"""
+
+import zlib
+from collections.abc import Collection, Iterator
+from functools import lru_cache
+from itertools import count
+from typing import Final
+
+from smartgw.base.rights import ServiceRights
+from smartgw.control.sync.facts import with_facts
+from smartgw.features.apps.rule_records import cut, ruled_app
+from smartgw.features.changes.references import apps_named
+from smartgw.features.rollouts.progress import RolloutProgress, UnixTime
+from smartgw.features.rollouts.records import FIRST, HEAD, RolloutPiece, piece_key
+from smartgw.features.rollouts.strategy import RolloutValue, Strategy
+from smartgw.state.desired import Desired, StateChange, claims_of
+from smartgw.state.kinds import app_of_key, decode, encode, key_of
+
+MAX_ACTIVE: Final = 20
+MAX_KEPT: Final = 100
+"""Rollouts that the state remembers, those under way included."""
+_MAX_BYTES: Final = 32 << 20
+"""A change of 8 MiB takes less in its stored form."""
+
+
+class Rollout(RolloutValue):
+    """The head of a rollout.
+
+    Attributes:
+        author, request_id: of the call that made it.
+        author_tenants: the tenants that the author's token was limited to, None for the platform.
+        tenants: whose records it changes. None: some of them are the platform's.
+        by_operator: the operator created it, so remote gateways are members only if a wave names
+            them. The others get the change with the last wave, and cannot fail it.
+        keys, records: the first keys of its records, and the number of all.
+        stored_as: the generation of the change that has completed it, 0 before.
+    """
+
+    id: str
+    created: UnixTime
+    strategy: Strategy
+    progress: RolloutProgress
+    author: str = ""
+    author_tenants: tuple[str, ...] | None = None
+    request_id: str = ""
+    note: str = ""
+    tenants: tuple[str, ...] | None = None
+    by_operator: bool = False
+    keys: tuple[str, ...] = ()
+    records: int = 0
+    stored_as: int = 0
+
+    @property
+    def rights(self) -> ServiceRights:
+        """The author's rights, which apply to the rollout's records until they are stored."""
+        tenants = self.author_tenants
+        return ServiceRights(None if tenants is None else frozenset(tenants))
+
+    def piece(self, **changed: object) -> RolloutPiece:
+        """Return the record of the head, with some attributes changed."""
+        text = self.model_copy(update=changed).model_dump_json(exclude_defaults=True)
+        return RolloutPiece(self.id, HEAD, zlib.compress(text.encode()))
+
+
+class Pinned:
+    """The records that a rollout writes or deletes.
+
+    Attributes:
+        apps: the ids of the apps whose record or rules change, or `PLATFORM`.
+        needs: these, and the apps that the new rules and catalogues send requests to.
+        names: the key of the record that claims each label and hostname.
+    """
+
+    def __init__(self, change: StateChange) -> None:
+        self.change = change
+        ids = (app_of_key(key) or ruled_app(key) for key in change)
+        self.apps = frozenset(app_id for app_id in ids if app_id is not None)
+        alone, _ = Desired().after(change)
+        self.needs = self.apps.union(*(apps_named(alone, key) for key in change))
+        self.names = {name: key for key, record in change.items() for name in claims_of(record)}
+
+    def over(self, desired: Desired) -> StateChange:
+        """Return the change with the present facts of a state (16.3)."""
+        return {
+            key: record and with_facts(record, desired.record(key))
+            for key, record in self.change.items()
+        }
+
+
+def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool:
+    """Return whether a gateway is in a rollout, by the tenants of both.
+
+    Only a gateway apart names tenants. It may neither see nor fail a rollout that is not all its
+    own, and gets its part of that at the end.
+    """
+    return not served or (changed is not None and {*changed} <= {*served})
+
+
+def keys_for(desired: Desired, tenants: Collection[str]) -> Iterator[str]:
+    """Yield the keys of the rollouts that a gateway apart takes part in."""
+    for rollout, _ in under_way(desired):
+        if takes_part(tenants, rollout.tenants):
+            yield piece_key(rollout.id, HEAD)
+            yield from map(key_of, stored_pieces(desired, rollout.id))
+
+
+def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
+    """Return the records that pin a change."""
+    lines = (
+        b"%b %b\n" % (key.encode(), encode(one) if one else b"") for key, one in change.items()
+    )
+    contents = cut(zlib.compress(b"".join(lines), 1))
+    return [RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST)]
+
+
+def stored_pieces(desired: Desired, rollout_id: str) -> Iterator[RolloutPiece]:
+    """Yield the pieces with the pinned records of a rollout. There are none after its end."""
+    for number in count(FIRST):
+        if not isinstance(piece := desired.record(piece_key(rollout_id, number)), RolloutPiece):
+            return
+        yield piece
+
+
+def generation_of(desired: Desired, rollout_id: str, number: int = HEAD) -> int:
+    """Return the generation at which a piece was written, or 0 without it."""
+    stored = desired.stored(piece_key(rollout_id, number))
+    return 0 if stored is None else stored.revision + desired.lift
+
+
+def rollout_in(desired: Desired, rollout_id: str) -> Rollout | None:
+    """Return a rollout, or None if there is none that this version reads."""
+    piece = desired.record(piece_key(rollout_id, HEAD))
+    return _head(piece) if isinstance(piece, RolloutPiece) else None
+
+
+def rollouts_in(desired: Desired) -> list[Rollout]:
+    """Return all rollouts, the newest first."""
+    found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.rollouts, HEAD))
+    return [rollout for rollout in found if rollout is not None]
+
+
+def under_way(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
+    """Yield the rollouts that still pin records."""
+    if not (ids := _ids(desired.rollouts, FIRST)):
+        _pinned.cache_clear()
+    for rollout_id in ids:
+        rollout = rollout_in(desired, rollout_id)
+        pinned = _pinned(tuple(stored_pieces(desired, rollout_id)))
+        if rollout is not None and pinned is not None:
+            yield rollout, pinned
+
+
+@lru_cache(4)
+def _ids(pieces: frozenset[tuple[str, int]], number: int) -> list[str]:
+    ids = (rollout_id for rollout_id, has in pieces if has == number)
+    return sorted(ids, key=lambda rollout_id: (len(rollout_id), rollout_id), reverse=True)
+
+
+@lru_cache(MAX_KEPT + MAX_ACTIVE)
+def _head(piece: RolloutPiece) -> Rollout | None:
+    try:
+        rollout = Rollout.model_validate_json(_inflated(piece.content))
+    except (ValueError, zlib.error):
+        return None
+    return rollout if rollout.id == piece.rollout_id else None
+
+
+@lru_cache(MAX_ACTIVE + 1)
+def _pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
+    try:
+        lines = _inflated(b"".join(piece.content for piece in pieces)).splitlines()
+        values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
+        return Pinned({key: decode(key, value) if value else None for key, value in values.items()})
+    except (ValueError, zlib.error):
+        return None
+
+
+def _inflated(content: bytes) -> bytes:
+    inflater = zlib.decompressobj()
+    data = inflater.decompress(content, _MAX_BYTES)
+    if not inflater.eof:
+        raise ValueError("cut short, or too large")
+    return data

@@ -1,0 +1,40 @@
+"""Puts callers on a side of a rollout, and compares the traffic of both (contract 16.10, 16.13)."""
+
+from collections.abc import Iterable
+from fractions import Fraction
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from smartgw.base.errors import Reason
+
+MISROUTED: Final = frozenset((Reason.NO_ROUTE, Reason.NO_METHOD, Reason.AMBIGUOUS_PATH))
+"""Errors below 500 that count as gone wrong, because rules cause them."""
+_POINT: Final = Fraction(1, 100)
+
+
+class SideCount(NamedTuple):
+    """The requests under one set of rules, and how many of them went wrong."""
+
+    requests: int = 0
+    wrong: int = 0
+
+    @property
+    def share(self) -> Fraction:
+        """The share that went wrong, 0 without requests."""
+        return Fraction(self.wrong, self.requests or 1)
+
+
+def total(counts: Iterable[SideCount]) -> SideCount:
+    """Return the sum of counts."""
+    return SideCount(*map(sum, zip(*counts, strict=True)))
+
+
+def has_new_rules(rollout_id: str, caller: str, share: int) -> bool:
+    """Return whether a caller is among `share` percent. All gateways agree on that."""
+    text = f"{rollout_id}\0{caller}".encode(errors="surrogateescape")
+    return int.from_bytes(sha256(text).digest()[:4], "big") * 100 >> 32 < share
+
+
+def is_worse(new: SideCount, old: SideCount) -> bool:
+    """Return whether more than twice the share went wrong, and over one point more."""
+    return new.share > 2 * old.share and new.share > old.share + _POINT

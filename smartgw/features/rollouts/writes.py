@@ -1,0 +1,224 @@
+"""Decides what a new rollout stores, and which writes rollouts forbid (contract 16.11, 16.15)."""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Final
+
+from smartgw.control.sync.facts import is_fact, with_facts, with_narrower_facts
+from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
+from smartgw.features.changes.references import apps_named
+from smartgw.features.rollouts.progress import RolloutState
+from smartgw.features.rollouts.records import FIRST, HEAD, piece_key
+from smartgw.features.rollouts.rollout import (
+    MAX_ACTIVE,
+    MAX_KEPT,
+    Pinned,
+    Rollout,
+    generation_of,
+    pieces_of,
+    rollouts_in,
+    under_way,
+)
+from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
+from smartgw.features.tenants.grants import shared_deployments
+from smartgw.features.tenants.quotas import Quota
+from smartgw.features.tenants.records import Secret
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
+from smartgw.state.interface import ChangeRefused, NameTaken
+from smartgw.state.kinds import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
+
+_KEPT_FOR_PLATFORM: Final = 5
+_WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
+
+
+@contextmanager
+def written_by(rollout_id: str = "") -> Iterator[None]:
+    """Mark the writes of a block as those of a rollout. A new one has no id yet."""
+    token = _WRITER.set(rollout_id)
+    try:
+        yield
+    finally:
+        _WRITER.reset(token)
+
+
+def split(
+    desired: Desired, change: StateChange, *, announced: bool
+) -> tuple[StateChange, StateChange]:
+    """Return the facts of a change, which are in force at once, and what is left to roll out.
+
+    `announced`: apps without a record are served. Only then must a new one be closed at once.
+    """
+    change = desired.differing(change)
+    facts = {
+        key: record if is_fact(key) else _with_facts(desired.record(key), record)
+        for key, record in change.items()
+        if announced or is_fact(key) or key in desired.records
+    }
+    rest = {key: record for key, record in change.items() if record != facts.get(key)}
+    return {key: record for key, record in facts.items() if record != desired.record(key)}, rest
+
+
+def _with_facts(old: Record | None, new: Record | None) -> Record | None:
+    """The tenant counts as a fact here, because it decides whose keys may call."""
+    found = with_facts(old, new)
+    if not isinstance(found, App) or not isinstance(new, App):
+        return found
+    # A new app that is closed gets a record at once. Its default label may be another app's.
+    return replace(found, tenant=new.tenant, label=new.label if old is None else found.label)
+
+
+def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None:
+    """Raise ChangeRefused if a change opens an app at once, but its new guards would come later."""
+    for key, app in facts.items():
+        old = desired.record(key)
+        wider = with_facts(old, app) != with_narrower_facts(old, app)
+        if wider and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
+            message = (
+                f"{subject_of(key)} would let more callers in at once, under its old rules; "
+                "keep its state, callers and exposure here, and change them after the rollout"
+            )
+            raise ChangeRefused("would_open", message)
+
+
+def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
+    """Raise ChangeRefused if a rollout would undo a later suspension or closing of an app.
+
+    Without its record, hosts that announce a deleted app would serve everybody. A name that moves
+    from a suspended app to another app would be served again.
+    """
+    pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
+    for key, record in pinned.change.items():
+        stored = desired.stored(key)
+        if stored is None or stored.revision <= pinned_at or not isinstance(stored.record, App):
+            continue
+        app = stored.record
+        moves_names = any(pinned.names.get(name, key) != key for name in app.claims)
+        loses_names = moves_names and app.state is AppState.SUSPENDED
+        if loses_names or (record is None and with_facts(None, app)):
+            raise ChangeRefused("would_open", f"{subject_of(key)} was suspended or closed since")
+
+
+def pending_changes(desired: Desired, tenant: str) -> Iterator[StateChange]:
+    """Yield the changes of the rollouts in progress that may concern a tenant."""
+    for rollout, pinned in _pinning(desired):
+        if rollout.tenants is None or tenant in rollout.tenants:
+            yield pinned.change
+
+
+def count_rollouts(desired: Desired, tenant: str) -> int:
+    """Return the number of a tenant's rollouts in progress."""
+    return sum(tenant in (rollout.tenants or ()) for rollout, _ in _pinning(desired))
+
+
+def next_id(desired: Desired) -> str:
+    """Return the id for a new rollout."""
+    number = desired.generation + 1
+    while piece_key(f"r-{number}", HEAD) in desired.records:
+        number += 1
+    return f"r-{number}"
+
+
+def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateChange:
+    """Return the records that begin a rollout. Raises ChangeRefused, NameTaken."""
+    new, others = Pinned(change), {other.id for other, _ in under_way(desired)}
+    if len(others) >= MAX_ACTIVE:
+        message = f"{MAX_ACTIVE} rollouts are under way; complete or abort one of them first"
+        raise ChangeRefused("too_many_rollouts", message)
+    check_pins(desired, change)
+    for other, pinned in _pinning(desired):
+        for app_id in new.apps & pinned.apps:
+            # A request has one side, for the record of its app and for its rules.
+            raise _in_rollout(app_key(app_id), other.id)
+    for name in new.names:
+        for holder in {*desired.claimants(name)} - change.keys():
+            raise NameTaken(name, app_of_claim(holder))
+    oldest = [one.id for one in rollouts_in(desired)[MAX_KEPT - 1 :] if one.id not in others]
+    return {
+        **dict.fromkeys(piece_key(rollout_id, HEAD) for rollout_id in oldest),
+        **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},
+    }
+
+
+def check_room(desired: Desired, tenants: Collection[str]) -> None:
+    """Raise ChangeRefused if these tenants have their part of the rollouts, which all share."""
+    for name in tenants:
+        tenant = tenant_in(desired, name)
+        usage = count_rollouts(desired, name)
+        if usage >= tenant.limit(Quota.ROLLOUTS):
+            exceeded = QuotaExceeded(tenant, Quota.ROLLOUTS, usage=usage, needed=usage + 1)
+            raise ChangeRefused("too_many_rollouts", str(exceeded), exceeded.more)
+    if len([*_pinning(desired)]) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
+        message = "Too many rollouts of all tenants are in progress. Retry when one has ended."
+        raise ChangeRefused("too_many_rollouts", message)
+
+
+def check_pins(desired: Desired, change: StateChange) -> None:
+    """Raise ChangeRefused or NameTaken if a change is in the way of a rollout."""
+    for rollout, pinned in _pinning(desired):
+        if rollout.id == _WRITER.get():
+            continue
+        for key, record in change.items():
+            if _disturbs(desired, pinned, key, record):
+                raise _in_rollout(key, rollout.id)
+            for name in claims_of(record):
+                if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
+                    raise NameTaken(name, app_of_claim(holder))
+        if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
+            for app_id in deleted.intersection(_pointed_at(desired, change)):
+                raise _in_rollout(app_key(str(app_id)), rollout.id)
+
+
+def check_required(desired: Desired, change: StateChange, kinds: Collection[str]) -> None:
+    """Raise ChangeRefused for a plain write of `apps`, `rules` or `plugins`, if among `kinds`."""
+    if not kinds or _WRITER.get() is not None:
+        return
+    for key, record in change.items():
+        kind = "plugins" if ruled_app(key) == PLATFORM else kind_of(key)
+        if kind in kinds and with_facts(desired.record(key), record) != record:
+            message = f"{kind} change by rollouts only here; use smartgw apply --rollout canary"
+            raise ChangeRefused("needs_rollout", f"{subject_of(key)}: {message}")
+
+
+def _pinning(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
+    for rollout, pinned in under_way(desired):
+        if rollout.progress.state is not RolloutState.ROLLED_BACK:
+            yield rollout, pinned
+
+
+def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None) -> bool:
+    """Return whether a write changes more than facts of a pinned record, or takes what it needs."""
+    before = desired.record(key)
+    if key in pinned.change and with_facts(before, record) != record:
+        return True
+    if before is None and isinstance(new := pinned.change.get(key), App):
+        # A first record replaces all facts of a new app, also those that its writer cannot see.
+        wider = with_facts(new, record) != with_narrower_facts(new, record)
+        return wider or not isinstance(record, App) or record.tenant != new.tenant
+    if record is None and isinstance(before, Secret):
+        after, _ = desired.after(pinned.change)
+        return any(key in after.secret_keys(app_id).values() for app_id in pinned.apps)
+    if not isinstance(before, App) or before.app_id not in pinned.needs:
+        return False
+    if not isinstance(record, App) or record.tenant != before.tenant:
+        return True
+    # The pinned rules were authorized without this access to another tenant's hosts.
+    granted = shared_deployments(desired, record) - shared_deployments(desired, before)
+    return bool(granted) and before.app_id in pinned.apps
+
+
+def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
+    """Yield the apps that the records of a change need, and did not need before."""
+    after, _ = desired.after(change)
+    for key in change:
+        yield from apps_named(after, key) - apps_named(desired, key)
+
+
+def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
+    message = (
+        f"{subject_of(key)}: pinned by the rollout {rollout_id}; "
+        f"wait for its end, or run: smartgw rollout {rollout_id} abort"
+    )
+    return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

@@ -1,0 +1,1 @@
+"""Tenants: ownership, quotas, secrets and suspension."""

@@ -1,0 +1,1 @@
+"""API operations for tenants and their secrets."""

@@ -1,0 +1,208 @@
+"""The API's operations on secrets (contract 16.17). A value goes in, and never comes out."""
+
+import contextlib
+import hmac
+from dataclasses import replace
+from functools import partial
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from smartgw.base.secrets import check_secret_name
+from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, judged
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import Records, etag_of, updated_at
+from smartgw.control.api.responses import ApiError, parameter
+from smartgw.control.api.rights import unknown
+from smartgw.control.feature import GatewayView
+from smartgw.features.tenants.api.tenants import AWAY, REFUSED
+from smartgw.features.tenants.records import Secret, secret_key
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.kinds import Record, RecordKind
+
+_PATH: Final = "/api/v3/secrets/{secret}"
+
+
+def _check_value(value: str) -> None:
+    # Any secret may become the value of a header field.
+    if not value.isprintable():
+        raise ValueError("must be one line without control characters; encode it in base64")
+
+
+class SecretWrite(Model):
+    """The value of a secret."""
+
+    value: Annotated[str, Field(min_length=1, max_length=8_000), judged(_check_value)] = Field(
+        examples=["correct-horse"], repr=False
+    )
+
+
+class WhoseSecret(Model):
+    """Whose rules can name a secret."""
+
+    tenant: Id | None = Field(
+        default=None,
+        examples=["acme"],
+        description="By default the only tenant of the token, or else `default`.",
+    )
+    platform: bool = Field(default=False, description="It is for the plugins of all apps.")
+
+
+class SecretResource(StoredObject):
+    """A secret, without its value."""
+
+    name: str = Field(examples=["stripe"])
+    tenant: str | None = Field(examples=["acme"], description="null: the platform's.")
+    sealed_by: str = Field(examples=["fe812c12f3ab4ce6"], description="The id of the vault's key.")
+
+
+class SecretList(StoredPage):
+    """A page of secrets."""
+
+    secrets: list[SecretResource]
+
+
+_STORED: Final = ResponseSpec(200, "Replaced, or the same as before.", SecretResource)
+LIST_SECRETS = Operation(
+    "list_secrets",
+    "GET",
+    "/api/v3/secrets",
+    "The names of secrets",
+    "No operation returns their values.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of secrets.", SecretList), AWAY),
+    query=Page,
+    about=About.TENANTS,
+)
+PUT_SECRET = Operation(
+    "put_secret",
+    "PUT",
+    _PATH,
+    "Store a secret",
+    "Plugins name it as `secret:NAME`. A new value is in force everywhere within two seconds.",
+    "tenants",
+    Access.SERVICE,
+    (_STORED, ResponseSpec(201, "Created.", SecretResource), REFUSED, AWAY),
+    query=WhoseSecret,
+    body=SecretWrite,
+    versioned=True,
+    about=About.TENANTS,
+)
+RESEAL_SECRET = Operation(
+    "reseal_secret",
+    "POST",
+    f"{_PATH}/reseal",
+    "Encrypt a secret with the vault's present key",
+    "Do this after a change of `vault.key_file`, while the key before is the second one.",
+    "tenants",
+    Access.SERVICE,
+    (_STORED, REFUSED, AWAY),
+    query=WhoseSecret,
+    versioned=True,
+    about=About.TENANTS,
+)
+DELETE_SECRET = Operation(
+    "delete_secret",
+    "DELETE",
+    _PATH,
+    "Delete a secret",
+    "409 `in_use` while rules name it.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is deleted."), REFUSED, AWAY),
+    query=WhoseSecret,
+    versioned=True,
+    about=About.TENANTS,
+)
+
+
+class SecretsApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+        self._gateway = gateway
+        self._records = Records(lambda: gateway.durable, audit, RecordKind.SECRETS, "secret", _json)
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_SECRETS, partial(self._records.page, members="secrets")),
+            (PUT_SECRET, self._put),
+            (RESEAL_SECRET, self._reseal),
+            (DELETE_SECRET, self._delete),
+        )
+
+    async def _put(self, call: Call) -> Reply:
+        (tenant, name), vault = _named(call), self._vault()
+        key, value = secret_key(tenant, name), call.body.value.encode()
+
+        def sealed(before: Record | None) -> Record:
+            if isinstance(before, Secret) and sealed_by(before.sealed) == vault.key_id:
+                with contextlib.suppress(Locked):
+                    if hmac.compare_digest(vault.open(key, before.sealed), value):
+                        return before
+            return Secret(tenant, name, vault.seal(key, value))
+
+        return await self._records.change(call, key, sealed, {"secret": name})
+
+    async def _reseal(self, call: Call) -> Reply:
+        (tenant, name), vault = _named(call), self._vault()
+        key = secret_key(tenant, name)
+
+        def sealed(before: Record | None) -> Record:
+            if not isinstance(before, Secret):
+                raise unknown("secret", name)
+            if sealed_by(before.sealed) == vault.key_id:
+                return before
+            try:
+                return replace(before, sealed=vault.seal(key, vault.open(key, before.sealed)))
+            except Locked as error:
+                raise ApiError(409, "no_key", f"secret {name} is {error}") from None
+
+        return await self._records.change(call, key, sealed, {"secret": name}, "reseal")
+
+    async def _delete(self, call: Call) -> Reply:
+        tenant, name = _named(call)
+        return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
+
+    def _vault(self) -> Vault:
+        if (vault := make_vault(self._gateway.settings)) is None:
+            message = (
+                "this gateway has no key to encrypt secrets; run `smartgw keygen --vault "
+                "vault.seed`, and name the file as vault.key_file at all gateways"
+            )
+            raise ApiError(409, "no_key", message)
+        return vault
+
+
+def _named(call: Call) -> tuple[str | None, str]:
+    """Return the tenant and the name of the secret of a call. Raises ApiError."""
+    name = parameter(check_secret_name, call.path["secret"], "secret")
+    whose: WhoseSecret = call.query
+    if whose.platform and whose.tenant is not None:
+        raise ApiError(400, "bad_parameter", "name a tenant or the platform", parameter="tenant")
+    own = call.service.rights.only_tenant or DEFAULT_TENANT
+    tenant = None if whose.platform else whose.tenant or own
+    call.allow(tenant, unknown("secret", name))
+    return tenant, name
+
+
+def _json(_: Desired, stored: Stored) -> dict[str, Any]:
+    secret = stored.record
+    assert isinstance(secret, Secret)
+    return {
+        "name": secret.name,
+        "tenant": secret.tenant,
+        "sealed_by": sealed_by(secret.sealed),
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }

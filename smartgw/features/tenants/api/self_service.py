@@ -1,0 +1,133 @@
+"""Keeps the token of a tenant from what only the platform decides (contract 16.16).
+
+These are checks of the store, so a PUT, a change, a rollback and a rollout all meet them.
+The store writes only if nothing has changed since they have passed.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+
+from smartgw.control.sync.nacks import HasFile, missing_plugin
+from smartgw.features.apps.rule_records import RulesHead, rules_key
+from smartgw.features.changes.references import apps_named
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
+from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
+from smartgw.features.tenants.records import Tenant, tenant_key
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import ChangeRefused, NameTaken, authorship
+from smartgw.state.kinds import App, app_key, app_of_key, subject_of
+
+
+class SelfService:
+    """`check` is a `durable.ChangeCheck`.
+
+    `hosted` yields the apps that hosts announce, or that their enrolments name.
+    """
+
+    def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
+        self._hosted, self._has_file = hosted, has_file
+
+    def check(self, desired: Desired, change: StateChange) -> None:
+        """Raise ChangeRefused or NameTaken if the author may not make a change."""
+        check_grants(desired, change)
+        by = authorship()
+        if by is None or by.rights.sees(None):
+            return
+        after, _ = desired.after(change)
+        names: set[str] = set()
+        for record in change.values():
+            if isinstance(record, App):
+                tenant = _tenant(desired, record.belongs_to)
+                check_hostnames(desired, record, tenant, tenant.hostnames or 0)
+                names |= _new_names(desired, record)
+            elif isinstance(record, RulesHead):
+                if not by.rights.sees(after.tenant_of(record.app_id)):
+                    raise UnknownApp(record.app_id)
+                self._check_python(desired, after, record.app_id)
+                _check_urls(desired, after, record.app_id)
+        _check_deletions(after, change)
+        # An app without a record is the default tenant's.
+        if names and not by.rights.sees(DEFAULT_TENANT):
+            for name in sorted(names.intersection(chain(self._hosted(), _promised(desired)))):
+                raise NameTaken(name, name)
+
+    def _check_python(self, before: Desired, after: Desired, app_id: str) -> None:
+        """Plugins in Python are the operator's code. Entries that the app has may stay."""
+        had, has = (
+            [entry for entry in rules_in(state, app_id)[1] if "python" in entry]
+            for state in (before, after)
+        )
+        if all(entry in had for entry in has):
+            return
+        tenant = _tenant(after, after.tenant_of(app_id) or DEFAULT_TENANT)
+        if "python" not in (tenant.plugins or ()):
+            raise NotEntitled(tenant, "may not use the plugin python unless its record names it")
+        if file := missing_plugin(after, app_id, self._has_file):
+            message = f"rules of app {app_id}: the platform has no plugin {file}"
+            raise ChangeRefused("missing_plugin", message)
+
+
+def _promised(desired: Desired) -> Iterator[str]:
+    """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
+    yield from deployed_apps(desired)
+    for record in map(desired.record, desired.listed):
+        if isinstance(record, EnrolmentToken):
+            yield from record.apps
+
+
+def _check_deletions(after: Desired, change: StateChange) -> None:
+    """Rules or a catalogue that stay would apply to the next app with that id, whoever's it is."""
+    keys = (key for key, record in change.items() if record is None)
+    if deleted := {*filter(None, map(app_of_key, keys))}:
+        for key in (*map(rules_key, deleted), *filter(app_of_key, after.listed)):
+            for app_id in deleted & apps_named(after, key):
+                raise ChangeRefused("in_use", f"app {app_id} is needed by {subject_of(key)}")
+
+
+def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
+    """Plain http leads into `host_networks`, past the guards of all other apps."""
+    if new := _plain_urls(after, app_id) - _plain_urls(before, app_id):
+        message = (
+            f"only the operator can add the plain HTTP URL {min(new)}, even in an allowed network; "
+            "use an https URL, or one of your apps as the upstream"
+        )
+        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+    # Servers in an allowed network may trust a Host header such as localhost.
+    if added := _host_headers(after, app_id) - _host_headers(before, app_id):
+        message = f"only the operator can set host_header for {min(added)[0]}"
+        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+
+
+def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
+    """Return each URL that has a `host_header`, with that value."""
+    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    return {
+        (url, upstream["host_header"])
+        for upstream in upstreams.values()
+        if upstream.get("host_header")
+        for url in upstream.get("urls") or ()
+    }
+
+
+def _plain_urls(desired: Desired, app_id: str) -> set[str]:
+    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    urls = [url for one in upstreams.values() for url in one.get("urls") or ()]
+    _, entries = rules_in(desired, app_id)
+    urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
+    return {url for url in urls if not url.startswith("https://")}
+
+
+def _new_names(desired: Desired, app: App) -> set[str]:
+    """Return the id and the label of an app, where it could take them from one without a record."""
+    names = {app.app_id}
+    if app.label is not None and desired.holder(app.label) is None:
+        names.add(app.label)
+    return {name for name in names if app_key(name) not in desired.records}
+
+
+def _tenant(desired: Desired, name: str) -> Tenant:
+    found = desired.record(tenant_key(name))
+    return found if isinstance(found, Tenant) else Tenant(name)

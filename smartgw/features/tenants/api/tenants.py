@@ -1,0 +1,288 @@
+"""The API's operations on the records of tenants (contract 16.16)."""
+
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, judged
+from smartgw.control.api.models import Error
+from smartgw.control.api.operations import (
+    About,
+    Access,
+    Bound,
+    Call,
+    Operation,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.resources import (
+    DurableSource,
+    Records,
+    etag_of,
+    no_state,
+    unavailable,
+    updated_at,
+)
+from smartgw.control.api.responses import BadBody, parameter
+from smartgw.control.api.tenant_admission import TenantAdmission
+from smartgw.features.rollouts.writes import count_rollouts, pending_changes
+from smartgw.features.tenants.entitlements import tenant_in
+from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
+from smartgw.features.tenants.records import (
+    BOUNDS,
+    MAX_NETWORKS,
+    Tenant,
+    check_network,
+    check_quota_name,
+    read_networks,
+    read_quotas,
+    tenant_key,
+)
+from smartgw.features.tenants.usage import Ledger
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.proxy.plugins.registry import PLUGINS
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.kinds import Record, RecordKind
+from smartgw_hosts.protocol.ids import check_id
+
+AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
+REFUSED: Final = ResponseSpec(
+    409, "It does not fit the state, or others changed it at once.", Error
+)
+_PATH: Final = "/api/v3/tenants/{tenant}"
+
+
+def _check_plugin(name: str) -> None:
+    if name not in PLUGINS:
+        raise ValueError(f"must be one of {', '.join(PLUGINS)}")
+
+
+_Bound = Annotated[int, Field(ge=0, le=BOUNDS[-1])]
+
+
+class TenantWrite(Model):
+    """What a tenant may have."""
+
+    apps: _Bound | None = Field(
+        default=None, examples=[10], description="Its apps. With null, the default quota applies."
+    )
+    routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
+    hostnames: _Bound | None = Field(
+        default=None,
+        examples=[0],
+        description="Of each app, beside proven domains. With null, only the platform adds any.",
+    )
+    plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
+        default=None,
+        examples=[["headers", "limit"]],
+        description="Plugins that its rules may use. With null, only the platform adds `python`.",
+    )
+    networks: list[Annotated[str, judged(check_network)]] = Field(
+        default=[],
+        max_length=MAX_NETWORKS,
+        examples=[["10.20.0.0/16"]],
+        description="Networks that the URLs in its rules may reach besides public addresses.",
+    )
+    quotas: dict[
+        Annotated[str, judged(check_quota_name)], Annotated[int, Field(ge=0, le=MAX_QUOTA)]
+    ] = Field(
+        default={},
+        examples=[{"checked_urls": 500}],
+        description="Limits that replace the default quotas, by name.",
+    )
+    suspended: bool | None = Field(
+        default=None,
+        examples=[False],
+        description="The apps of a suspended tenant answer 503 `app_suspended`, and its tokens "
+        "cannot write. If this is omitted or null, the current value is kept.",
+    )
+
+
+class QuotaUsage(Model):
+    """A quota of a tenant, and how much of it is used."""
+
+    name: str = Field(examples=["checked_urls"])
+    counts: str = Field(examples=["upstream URLs with a health check"])
+    limit: int = Field(examples=[100])
+    usage: int = Field(examples=[4])
+    is_default: bool = Field(examples=[True], description="The operator has not set this limit.")
+
+
+class TenantQuotas(Model):
+    """All quotas of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+    quotas: list[QuotaUsage]
+
+
+class TenantResource(TenantWrite, StoredObject):
+    """The record of a tenant."""
+
+    tenant: str = Field(examples=["acme"])
+
+
+class TenantList(StoredPage):
+    """A page of tenants."""
+
+    tenants: list[TenantResource]
+
+
+LIST_TENANTS = Operation(
+    "list_tenants",
+    "GET",
+    "/api/v3/tenants",
+    "Tenants that have a record",
+    "Any other tenant has the default quotas.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "A page of tenants.", TenantList), AWAY),
+    query=Page,
+    about=About.TENANTS,
+)
+READ_TENANT = Operation(
+    "read_tenant",
+    "GET",
+    _PATH,
+    "What a tenant may have",
+    "As it is in force at this gateway.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "The tenant.", TenantResource), AWAY),
+    versioned=True,
+    about=About.TENANTS,
+)
+READ_QUOTAS = Operation(
+    "read_quotas",
+    "GET",
+    f"{_PATH}/quotas",
+    "The quotas of a tenant and their usage",
+    "Also for a tenant without a record. The usage of API request quotas is this gateway's.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(200, "The quotas.", TenantQuotas), AWAY),
+    about=About.TENANTS,
+)
+PUT_TENANT = Operation(
+    "put_tenant",
+    "PUT",
+    _PATH,
+    "Set the quotas and entitlements of a tenant",
+    "A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.",
+    "tenants",
+    Access.SERVICE,
+    (
+        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
+        ResponseSpec(201, "Created.", TenantResource),
+        REFUSED,
+        AWAY,
+    ),
+    body=TenantWrite,
+    versioned=True,
+)
+DELETE_TENANT = Operation(
+    "delete_tenant",
+    "DELETE",
+    _PATH,
+    "Delete the record of a tenant",
+    "409 `in_use` while it has apps.",
+    "tenants",
+    Access.SERVICE,
+    (ResponseSpec(204, "It is deleted."), REFUSED, AWAY),
+    versioned=True,
+)
+
+
+class TenantsApi:
+    """The operations are in `bounds`. `durable` returns the store, or None without one."""
+
+    def __init__(self, durable: DurableSource, audit: Audit, admission: TenantAdmission) -> None:
+        self._durable = durable
+        self._admission = admission
+        self._ledger = Ledger()
+        self._records = Records(durable, audit, RecordKind.TENANTS, "tenant", _json)
+        self.bounds: tuple[Bound, ...] = (
+            (LIST_TENANTS, partial(self._records.page, members="tenants")),
+            (READ_TENANT, self._read),
+            (READ_QUOTAS, self._quotas),
+            (PUT_TENANT, self._put),
+            (DELETE_TENANT, self._delete),
+        )
+
+    async def _read(self, call: Call) -> Reply:
+        name = _name(call)
+        return self._records.read(call, tenant_key(name), name)
+
+    async def _quotas(self, call: Call) -> Reply:
+        name = _name(call)
+        call.allow(name)
+        if (durable := self._durable()) is None:
+            raise no_state()
+        if durable.age is None:
+            raise unavailable("The shared state has not been loaded yet. Retry later.")
+        desired = durable.desired
+        tenant = tenant_in(desired, name)
+        usage = self._ledger.usage(desired, name, pending_changes(desired, name))
+        usage.update(self._admission.usage(name))
+        usage[Quota.ROLLOUTS] = count_rollouts(desired, name)
+        quotas = [
+            QuotaUsage(
+                name=quota,
+                counts=spec.counts,
+                limit=tenant.limit(quota),
+                usage=usage[quota],
+                is_default=tenant.override(quota) is None,
+            )
+            for quota, spec in QUOTAS.items()
+        ]
+        return Reply(TenantQuotas(tenant=name, quotas=quotas))
+
+    async def _put(self, call: Call) -> Reply:
+        wanted: TenantWrite = call.body
+        tenant = tenant_of(_name(call), wanted)
+
+        def make(current: Record | None) -> Tenant:
+            suspended = wanted.suspended
+            if suspended is None:
+                suspended = isinstance(current, Tenant) and current.suspended
+            return replace(tenant, suspended=suspended)
+
+        return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
+
+    async def _delete(self, call: Call) -> Reply:
+        name = _name(call)
+        return await self._records.delete(call, tenant_key(name), {"tenant": name})
+
+
+def tenant_of(name: str, wanted: TenantWrite) -> Tenant:
+    """Return the record for a request body. Raises BadBody."""
+    if wanted.suspended and name == DEFAULT_TENANT:
+        fix = "suspend its apps one by one"
+        raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
+    return Tenant(
+        tenant=name,
+        apps=wanted.apps,
+        routes=wanted.routes,
+        plugins=None if wanted.plugins is None else tuple(sorted({*wanted.plugins})),
+        hostnames=wanted.hostnames,
+        networks=read_networks(wanted.networks),
+        quotas=read_quotas(wanted.quotas),
+        suspended=bool(wanted.suspended),
+    )
+
+
+def _name(call: Call) -> str:
+    return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
+
+
+def _json(_: Desired, stored: Stored) -> dict[str, Any]:
+    tenant = stored.record
+    assert isinstance(tenant, Tenant)
+    return {
+        **asdict(tenant),
+        "quotas": dict(tenant.quotas),
+        "etag": etag_of(stored),
+        "updated_at": updated_at(stored),
+    }

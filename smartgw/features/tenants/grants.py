@@ -1,0 +1,280 @@
+"""Authorizes the result of a change: who serves which name and who reaches which model.
+
+The store runs these checks on every write, whether it comes from the API, a rollback, a rollout or
+a domain check (contract 16.16). They compare the state before and after the change, so it does not
+matter which record is written, or in which order.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+
+from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.features.apps.rule_records import ruled_app
+from smartgw.features.domains.lifecycle import OVER
+from smartgw.features.domains.names import wildcard_of
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.tenants.entitlements import rules_in
+from smartgw.features.tenants.ownership import suspended_holder
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.routing.access_policy import LlmTerms
+from smartgw.routing.model_catalogue import Catalogue
+from smartgw.routing.policy import AppState
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.interface import ChangeRefused, NameTaken, authorship
+from smartgw.state.kinds import App, app_key, app_of_key
+
+_REWRITING_PLUGINS = frozenset(("rewrite", "python"))
+
+Grant = tuple[str, str, str]
+"""A model's name, a deployment's id, and the app whose hosts serve it."""
+
+
+class NotAllowed(ChangeRefused):
+    """Only the platform may make this change."""
+
+    status = 403
+
+
+class UnknownApp(ChangeRefused):
+    """An app is missing or belongs to another tenant. The response does not reveal which."""
+
+    status = 404
+
+    def __init__(self, app_id: str) -> None:
+        super().__init__("unknown_app", f"no app {app_id} is there")
+
+
+def check_grants(desired: Desired, change: StateChange) -> None:
+    """Raise ChangeRefused or NameTaken if a change gives a tenant a name or model of another."""
+    by = authorship()
+    rights = UNBOUNDED if by is None else by.rights
+    named: list[App] = []
+    catalogs: set[str] = set()
+    moves_app = False
+    for key, record in change.items():
+        before = desired.record(key)
+        if not rights.sees(None):
+            _check_owner(rights, before, record)
+        if isinstance(record, DomainClaim):
+            _check_claim(desired, record, rights, in_background=by is None)
+        elif isinstance(record, App):
+            if record.hostnames:
+                named.append(record)
+            if _deployments(record):
+                catalogs.add(record.app_id)
+            moves_app |= isinstance(before, App) and before.belongs_to != record.belongs_to
+        elif (app_id := ruled_app(key)) and _deployments(desired.app(app_id)):
+            catalogs.add(app_id)
+    if moves_app:
+        catalogs.update(filter(None, map(app_of_key, desired.listed)))
+    if not named and not catalogs:
+        return
+    after, _ = desired.after(change)
+    for app in named:
+        _check_hostnames(desired, after, app, rights)
+    for app_id in sorted(catalogs):
+        if rights.sees(None):
+            _check_new_grants(desired, after, app_id, is_written=app_key(app_id) in change)
+        else:
+            _check_catalog(desired, after, app_id, rights)
+
+
+def shared_deployments(desired: Desired, app: App | None) -> set[Grant]:
+    """Return the deployments of a catalog that run on apps outside its tenant."""
+    if app is None:
+        return set()
+    return {
+        grant
+        for grant in _deployments(app)
+        if grant[2] != app.app_id and desired.tenant_of(grant[2]) != app.belongs_to
+    }
+
+
+def deployed_apps(desired: Desired) -> Iterator[str]:
+    """Yield the ids of the apps that catalogs send calls to."""
+    for app_id in filter(None, map(app_of_key, desired.listed)):
+        yield from (deployed for _, _, deployed in _deployments(desired.app(app_id)))
+
+
+def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
+    """A suspended app's whole record is frozen, or else its names could move to another app."""
+    for app, why in (
+        (before, "is suspended; only the platform can change or delete it"),
+        (after, "can be suspended by the platform only; to stop its traffic, retire it"),
+    ):
+        if not isinstance(app, App):
+            continue
+        if not rights.sees(app.belongs_to):
+            raise UnknownApp(app.app_id)
+        if app.state is AppState.SUSPENDED:
+            raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+
+
+# ---- names ----
+
+
+def _check_claim(
+    desired: Desired, claim: DomainClaim, rights: ServiceRights, *, in_background: bool
+) -> None:
+    """A suspended app keeps its domains, and the other apps of its tenant cannot claim them."""
+    holder = suspended_holder(desired, claim)
+    if holder is None:
+        return
+    if not rights.sees(None) and (claim.state in OVER) == (claim.app_id == holder):
+        raise _suspended(holder, claim.domain)
+    if in_background and claim.served and claim.app_id != holder:
+        raise NameTaken(claim.domain, holder)
+
+
+def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceRights) -> None:
+    """An unproven hostname does not take a name from another tenant's or a suspended wildcard."""
+    old = before.app(app.app_id)
+    for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
+        holder = after.app(after.holder(wildcard_of(name)) or "")
+        if holder is None or holder.app_id == app.app_id:
+            continue
+        vouched = app.belongs_to == DEFAULT_TENANT and rights.sees(holder.belongs_to)
+        if holder.belongs_to != app.belongs_to and not vouched:
+            raise NameTaken(name, holder.app_id)
+        takes_over = before.holder(name) is None
+        if takes_over and holder.state is AppState.SUSPENDED and not rights.sees(None):
+            raise _suspended(holder.app_id, name)
+
+
+def _suspended(app_id: str, name: str) -> NotAllowed:
+    message = f"app {app_id} is suspended; only the platform can take {name} from it"
+    return NotAllowed("not_allowed", message)
+
+
+# ---- models ----
+
+
+def _check_catalog(before: Desired, after: Desired, app_id: str, rights: ServiceRights) -> None:
+    """A tenant may keep or drop what it was granted on others' hosts, but not change it."""
+    old = before.app(app_id)
+    new = after.app(app_id)
+    shared = {
+        grant
+        for grant in shared_deployments(after, new)
+        if not rights.sees(after.tenant_of(grant[2]))
+    }
+    if not shared:
+        return
+    granted = _deployments(old)
+    for model, deployment_id, deployed in sorted(shared - granted):
+        if all(deployed != known for _, _, known in granted):
+            raise UnknownApp(deployed)
+        raise _shared(app_id, f'add model "{model}" as deployment "{deployment_id}" of that app')
+    for model, deployment_id, _ in sorted(shared):
+        if _overrides(new, model, deployment_id) != _overrides(old, model, deployment_id):
+            raise _shared(app_id, f'change the llm settings of deployment "{deployment_id}"')
+        if _fallback_on(new, model) - _fallback_on(old, model):
+            # Calls that fail with these statuses may have run, and would no longer be charged.
+            raise _shared(app_id, f'add to fallback_on of model "{model}"')
+    had = _llm(old)
+    has = _llm(new)
+    if has.model != had.model:
+        raise _shared(app_id, "change llm.model")
+    if has.prices != had.prices:
+        raise _shared(app_id, "change llm.prices")
+    if dict(has.paths).keys() - dict(had.paths).keys():
+        raise _shared(app_id, "add to llm.paths")
+    if action := _discount(had, has):
+        raise _shared(app_id, action)
+    if _app_budget(new) > _app_budget(old):
+        raise _shared(app_id, "raise or remove budget.app")
+    if before.rules(app_id) != after.rules(app_id) and (
+        _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
+    ):
+        raise _shared(app_id, "change rules that use rewrite, strip_path or python")
+
+
+def _discount(had: LlmTerms, has: LlmTerms) -> str | None:
+    """Return the change that makes calls cost or reserve less, or None if there is none."""
+    old = had.weights
+    new = has.weights
+    if new.input < old.input or new.cached < old.cached or new.output < old.output:
+        return "lower llm.weights"
+    if has.bytes_per_token > had.bytes_per_token:
+        return "raise llm.bytes_per_token"
+    if has.cap != had.cap:
+        return "change llm.cap"  # hosts that ignore the field would exceed the reservation
+    prices = dict(had.paths)
+    if any(units < prices[path] for path, units in has.paths):
+        return "lower a price in llm.paths"
+    return None
+
+
+def _app_budget(catalog: App | None) -> float:
+    """The budgets per caller are left to the tenant, whose API keys can replace them anyway."""
+    budget = None if catalog is None or catalog.terms is None else catalog.terms.budget
+    return math.inf if budget is None or budget.app is None else budget.app
+
+
+def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_written: bool) -> None:
+    """The platform grants access explicitly, never as a side effect of what a tenant wrote."""
+    old = shared_deployments(before, before.app(app_id))
+    added = shared_deployments(after, after.app(app_id)) - old
+    if not added:
+        return
+    deployed = min(grant[2] for grant in added)
+    if not is_written:
+        message = (
+            f'App "{deployed}" cannot move to another tenant while the catalog of app "{app_id}" '
+            "uses it. Remove that deployment first, or move both apps in one change."
+        )
+        raise ChangeRefused("in_use", message)
+    if not old and before.rules(app_id) == after.rules(app_id) and _rewrites_paths(after, app_id):
+        message = (
+            f'The rules of app "{app_id}" rewrite paths, so they could reach any path on the hosts '
+            f'of "{deployed}", which is outside its tenant. Remove rewrite, strip_path and python '
+            "from the rules before you add this deployment."
+        )
+        raise ChangeRefused("would_open", message)
+
+
+def _shared(app_id: str, action: str) -> NotAllowed:
+    message = (
+        f'The catalog of app "{app_id}" uses an app outside its tenant, so only the platform can '
+        f"{action}."
+    )
+    return NotAllowed("not_allowed", message)
+
+
+def _deployments(app: App | None) -> set[Grant]:
+    if app is None or app.terms is None or app.terms.catalogue is None:
+        return set()
+    return {
+        (model, deployment.deployment_id, deployment.app_id)
+        for model, deployments in app.terms.catalogue.models.items()
+        for deployment in deployments
+    }
+
+
+def _catalogue(catalog: App | None) -> Catalogue:
+    assert catalog is not None
+    assert catalog.terms is not None
+    assert catalog.terms.catalogue is not None
+    return catalog.terms.catalogue
+
+
+def _overrides(catalog: App | None, model: str, deployment_id: str) -> Mapping[str, object]:
+    deployments = _catalogue(catalog).models[model]
+    return next(one.llm for one in deployments if one.deployment_id == deployment_id)
+
+
+def _fallback_on(catalog: App | None, model: str) -> set[int]:
+    return set(_catalogue(catalog).fallback_on.get(model, ()))
+
+
+def _llm(catalog: App | None) -> LlmTerms:
+    assert catalog is not None
+    assert catalog.terms is not None
+    assert catalog.terms.llm is not None
+    return catalog.terms.llm
+
+
+def _rewrites_paths(desired: Desired, app_id: str) -> bool:
+    routes, plugins = rules_in(desired, app_id)
+    strips = any(route.get("strip_path") for route in routes)
+    return strips or not all(map(_REWRITING_PLUGINS.isdisjoint, plugins))

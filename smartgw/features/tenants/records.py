@@ -1,0 +1,252 @@
+"""The stored forms of tenants, secrets and gateways apart (contract 16.9, 16.16, 16.17)."""
+
+import hmac
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields, replace
+from hashlib import sha256
+from ipaddress import ip_network
+from typing import Any, Final
+
+from smartgw.base.secrets import check_secret_name
+from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
+from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.protocol.strict_json import check_members
+
+TENANTS: Final = "tenants"
+SECRETS: Final = "secrets"
+GATEWAYS: Final = "gateways"
+MAX_TENANTS: Final = 100
+"""Of one gateway apart."""
+MAX_NETWORKS: Final = 64
+BOUNDS: Final = range(1_000_001)
+ROTATION_SECONDS: Final = 86_400
+DIGEST_PATTERN: Final = "[0-9a-f]{64}"
+_SEAL_BYTES: Final = 12 + 24 + 16
+"""What sealing adds to a secret before base64: the key id, the nonce and the tag."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    """What a tenant may have. A tenant without a record has the defaults.
+
+    Attributes:
+        apps: the number of its apps, or None for the default quota.
+        routes: the number of routes of each app.
+        plugins: the sorted names of the plugins that its rules may use.
+        hostnames: the number of hostnames that each app has without a proof.
+        networks: the networks that its URLs may reach in addition to public addresses.
+        quotas: the limits that replace the defaults of other quotas, sorted by name.
+        suspended: none of its apps is served, and its tokens cannot write.
+    """
+
+    tenant: str
+    apps: int | None = None
+    routes: int | None = None
+    plugins: tuple[str, ...] | None = None
+    hostnames: int | None = None
+    networks: tuple[str, ...] = ()
+    quotas: tuple[tuple[Quota, int], ...] = ()
+    suspended: bool = False
+
+    @property
+    def key(self) -> str:
+        return tenant_key(self.tenant)
+
+    def override(self, quota: Quota) -> int | None:
+        """Return the limit that the operator has set for a quota, or None."""
+        return self.apps if quota is Quota.APPS else dict(self.quotas).get(quota)
+
+    def limit(self, quota: Quota) -> int:
+        """Return the limit of a quota."""
+        override = self.override(quota)
+        return QUOTAS[quota].default if override is None else override
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A value that the vault has sealed. `tenant` is None for the plugins of all apps."""
+
+    tenant: str | None
+    name: str
+    sealed: str
+
+    @property
+    def key(self) -> str:
+        return secret_key(self.tenant, self.name)
+
+    @property
+    def size(self) -> int:
+        """The length of the value in bytes, which is known without decrypting it."""
+        return max(0, len(self.sealed) * 3 // 4 - _SEAL_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayApart:
+    """The registration of a gateway that gets bundles.
+
+    Attributes:
+        tenants: whose records it gets, sorted.
+        digest: SHA-256 of its token, in hex.
+        before, until: that of the token before, and when it ends at the latest, in Unix seconds.
+        cert_sha256: that of the client certificate which it must show, or None.
+    """
+
+    gateway: str
+    tenants: tuple[str, ...]
+    digest: str
+    before: str | None = None
+    until: int = 0
+    cert_sha256: str | None = None
+
+    @property
+    def key(self) -> str:
+        return gateway_key(self.gateway)
+
+    def accepts(self, digest: str, now: float) -> bool:
+        """Return whether the token with this digest is this gateway's."""
+        is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
+        return is_old or hmac.compare_digest(digest, self.digest)
+
+    def rotated(self, digest: str, now: float) -> "GatewayApart":
+        """Return it with a new token. If the last new one was never used, only that one ends."""
+        if now < self.until:
+            return replace(self, digest=digest)
+        return replace(self, digest=digest, before=self.digest, until=int(now) + ROTATION_SECONDS)
+
+
+def token_digest(token: str) -> str:
+    """Return what is stored of a gateway's token."""
+    return sha256(token.encode(errors="replace")).hexdigest()
+
+
+def tenant_key(tenant: str) -> str:
+    """Return the key of a tenant's record."""
+    return f"{TENANTS}.{tenant}"
+
+
+def secret_key(tenant: str | None, name: str) -> str:
+    """Return the key of a secret. No id of a tenant is `_`."""
+    return f"{SECRETS}.{tenant or '_'}.{name}"
+
+
+def gateway_key(gateway: str) -> str:
+    """Return the key of a gateway apart."""
+    return f"{GATEWAYS}.{gateway}"
+
+
+def read_tenant(members: Mapping[str, Any]) -> Tenant:
+    """Parse the stored members of a tenant. Raises ValueError."""
+    members = {"networks": [], "quotas": {}, "suspended": False, **members}
+    _check_members(members, Tenant)
+    if not isinstance(members["suspended"], bool):
+        raise ValueError("suspended: must be true or false")
+    apps, routes, hostnames = (
+        None if members[name] is None else _number(members, name, BOUNDS)
+        for name in ("apps", "routes", "hostnames")
+    )
+    plugins = None if members["plugins"] is None else _ids(members, "plugins")
+    return Tenant(
+        tenant=check_id("tenant", members["tenant"]),
+        apps=apps,
+        routes=routes,
+        plugins=plugins,
+        hostnames=hostnames,
+        networks=read_networks(members["networks"]),
+        quotas=read_quotas(members["quotas"]),
+        suspended=members["suspended"],
+    )
+
+
+def read_networks(value: object) -> tuple[str, ...]:
+    """Return a list of networks in canonical CIDR notation, sorted. Raises ValueError."""
+    if not isinstance(value, list) or len(value) > MAX_NETWORKS:
+        raise ValueError(f"networks: must be a list of at most {MAX_NETWORKS}")
+    return tuple(sorted({check_network(one) for one in value}))
+
+
+def check_network(text: object) -> str:
+    """Return a network in canonical CIDR notation. Raises ValueError."""
+    if isinstance(text, str) and "%" not in text:
+        with suppress(ValueError):
+            return str(ip_network(text))
+    raise ValueError("must be a network without host bits, such as 10.20.0.0/16")
+
+
+def read_quotas(limits: object) -> tuple[tuple[Quota, int], ...]:
+    """Parse the `quotas` of a tenant. Raises ValueError."""
+    if not isinstance(limits, dict):
+        raise ValueError("quotas: must be an object")
+    for name in limits:
+        check_quota_name(name)
+    allowed = range(MAX_QUOTA + 1)
+    return tuple((Quota(name), _number(limits, name, allowed)) for name in sorted(limits))
+
+
+def check_quota_name(name: str) -> None:
+    """Raise ValueError unless `quotas` can have this name. Apps have a field of their own."""
+    names = [quota for quota in Quota if quota is not Quota.APPS]
+    if name not in names:
+        raise ValueError(f"a quota must be one of {', '.join(names)}")
+
+
+def tenant_members(tenant: Tenant) -> dict[str, Any]:
+    """Return the stored fields of a tenant. Empty ones that older gateways lack are omitted."""
+    members = asdict(tenant)
+    if not tenant.networks:
+        del members["networks"]
+    if not tenant.suspended:
+        del members["suspended"]
+    if quotas := members.pop("quotas"):
+        members["quotas"] = dict(quotas)
+    return members
+
+
+def read_secret(members: Mapping[str, Any]) -> Secret:
+    """Parse the stored members of a secret. Raises ValueError."""
+    _check_members(members, Secret)
+    tenant = None if members["tenant"] is None else check_id("tenant", members["tenant"])
+    return Secret(tenant, check_secret_name(members["name"]), _text(members, "sealed", r"[\w-]+"))
+
+
+def read_gateway(members: Mapping[str, Any]) -> GatewayApart:
+    """Parse the stored members of a gateway apart. Raises ValueError."""
+    _check_members(members, GatewayApart)
+    before, certificate = (
+        None if members[name] is None else _text(members, name, DIGEST_PATTERN)
+        for name in ("before", "cert_sha256")
+    )
+    return GatewayApart(
+        check_id("gateway id", members["gateway"]),
+        _ids(members, "tenants"),
+        _text(members, "digest", DIGEST_PATTERN),
+        before,
+        _number(members, "until", range(1 << 37)),
+        certificate,
+    )
+
+
+def _check_members(members: Mapping[str, Any], kind: type[Tenant | Secret | GatewayApart]) -> None:
+    check_members(members, frozenset(("v", *(field.name for field in fields(kind)))))
+
+
+def _number(members: Mapping[str, Any], name: str, allowed: range) -> int:
+    number = members[name]
+    if type(number) is not int or number not in allowed:
+        raise ValueError(f"{name}: must be 0 to {allowed[-1]}")
+    return number
+
+
+def _text(members: Mapping[str, Any], name: str, pattern: str) -> str:
+    text = members[name]
+    if not isinstance(text, str) or not re.fullmatch(pattern, text, re.ASCII):
+        raise ValueError(f"{name}: must be {pattern}")
+    return text
+
+
+def _ids(members: Mapping[str, Any], name: str) -> tuple[str, ...]:
+    ids = members[name]
+    if not isinstance(ids, list) or len(ids) > MAX_TENANTS:
+        raise ValueError(f"{name}: must be a list of at most {MAX_TENANTS}")
+    return tuple(check_id(name, one) for one in ids)

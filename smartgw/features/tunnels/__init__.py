@@ -1,0 +1,1 @@
+"""Tunnels: hosts that dial in to the gateway."""

@@ -1,0 +1,68 @@
+"""`smartgw cluster-keys`: shows which tunnel hosts have stored the cluster's keys (13.4)."""
+
+import argparse
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from smartgw.cli.client import GATEWAY, WHERE, ask, done, endpoints
+from smartgw.cli.output import listing, tell
+
+HELP = "show the cluster's keys, and which tunnel hosts have not stored them"
+EXAMPLES = f"""\
+Run this on a gateway of the cluster during a key rotation (see docs/clusters.md). The exit code is
+1 while any host, connected or not, has not confirmed the cluster's current keys.
+
+{WHERE}
+examples:
+  smartgw cluster-keys
+  smartgw cluster-keys --json
+"""
+ARGUMENTS = GATEWAY
+
+_STATES = {
+    "missing_key": "has not stored every listed key",
+    "retired_key": "still accepts a key that is no longer listed",
+    "unknown": "has not reported its keys since this gateway started",
+}
+
+
+def run(args: argparse.Namespace) -> int:
+    gateways = endpoints(args, exact=True)
+    reports = [done(ask(gateway, "GET", "/api/v3/cluster-keys")) for gateway in gateways]
+    lines = [line for report in reports for line in ("", *_lines(report))]
+    tell({"gateways": reports}, lines[1:], as_json=args.json)
+    return 1 if any(report["pending"] for report in reports) else 0
+
+
+def _lines(report: Mapping[str, Any]) -> Iterator[str]:
+    in_use = report["in_use"]
+    listed = report["listed"]
+    yield f'Keys of cluster "{report["cluster"]}":'
+    for key in listed:
+        yield f"  {key}" + ("  (in use)" if key == in_use else "")
+    if in_use is None:
+        yield "  This gateway has no identity.seed_file."
+    elif in_use not in listed:
+        yield f"  {in_use}  (in use, not in a directory)"
+    yield ""
+    counts = report["counts"]
+    yield f"{counts['ready']}/{sum(counts.values())} tunnel hosts are ready."
+    if report["pending"]:
+        rows = [
+            (host["host_id"], "yes" if host["connected"] else "no", _STATES[host["state"]])
+            for host in report["pending"]
+        ]
+        yield ""
+        yield from listing(("HOST", "CONNECTED", "STATE"), rows, "")
+        yield ""
+        yield (
+            "Start the hosts that are offline, and check the logs of the connected hosts. You can "
+            "ignore offline hosts that connect through NATS, because they pin no cluster key."
+        )
+    if len(listed) > 1 and report["open_tokens"]:
+        yield ""
+        yield (
+            f"These tokens can still enroll hosts: {', '.join(report['open_tokens'])}. A join "
+            "string that was created before the new key was listed contains only the old key. "
+            "Replace the string, or add --pin with the new key once the gateways use that key."
+        )

@@ -1,0 +1,604 @@
+"""The hosts that dial this gateway: judges their openings, and tells the routing table of them.
+
+With several workers, this runs in the control process (contract 13).
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Final, NamedTuple, Protocol, cast
+
+from smartgw.base.client_key import caller_of
+from smartgw.base.fair_share import may_have_more
+from smartgw.base.identity import identity_of
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.control.health.events import named
+from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
+from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.token_records import token_key
+from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.tunnels.admission import (
+    TunnelTrust,
+    allowed_apps,
+    check_boot,
+    judge,
+    not_enrolled,
+)
+from smartgw.features.tunnels.anonymous_limit import StrangerLimit
+from smartgw.features.tunnels.dialled import TunnelledHosts
+from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
+from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
+from smartgw.features.tunnels.verified_hosts import HostClaim
+from smartgw.features.tunnels.verifier import HostVerifier
+from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.tunnels import (
+    HANDOVER_SECONDS,
+    RETURN_SECONDS,
+    AdmittedTunnel,
+    AskedOpening,
+    EndedTunnel,
+    RefusedTunnel,
+    TunnelEnd,
+    TunnelPlace,
+)
+from smartgw.state.desired import Desired, Stored
+from smartgw.state.interface import Conflict, DurableState, StateUnavailable
+from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.messages import (
+    MessageFault,
+    description_members,
+    read_description,
+)
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.registry.grants import Grant
+from smartgw_hosts.registry.records import HostRecord, KnownHost
+from smartgw_hosts.tasks import end
+from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
+
+START_SECONDS: Final = 15.0
+"""Time for which a new gateway waits for hosts, and after which missing ones are a problem."""
+LOOK_SECONDS: Final = 0.5
+"""Between two looks at enrolments and places, so that a change applies within a second."""
+EPHEMERAL_SECONDS: Final = 300.0
+"""Time without a tunnel after which the enrolment by an ephemeral token ends."""
+_MAX_APPS: Final = 30_000
+"""Apps of the hosts that the next generation is told of, so that the message stays small."""
+_MAX_OF_HOST: Final = 64
+"""Tunnels of one host to one process. It needs two, and some more while old ones finish."""
+_MAX_OPENED: Final = 120
+"""Tunnels that one host may open to one process in 60 s. Each one updates every routing table."""
+_MAX_REMEMBERED: Final = 50_000
+"""Hosts whose stored cluster keys are remembered after they disconnect."""
+_LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
+_UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
+
+_log = logging.getLogger(__name__)
+
+
+class TunnelGateway(Protocol):
+    """What this module needs of the gateway."""
+
+    @property
+    def settings(self) -> Settings: ...
+
+    @property
+    def trusting(self) -> bool:
+        """Whether the enrolments are known."""
+
+    @property
+    def view(self) -> ClusterView: ...
+
+    @property
+    def durable(self) -> DurableState | None:
+        """The shared state, None without a store."""
+
+    @property
+    def own_places(self) -> Sequence[TunnelPlace]:
+        """The processes of this gateway that need tunnels."""
+
+    @property
+    def siblings(self) -> Sequence[GatewayReport]:
+        """The last reports of the cluster's other gateways that need tunnels."""
+
+    @property
+    def hears_all(self) -> bool:
+        """Whether all known gateways of the cluster have reported lately."""
+
+    @property
+    def unknown_places(self) -> Sequence[TunnelPlace]:
+        """Where hosts should search for gateways that this one cannot hear."""
+
+    def tell_places(self, places: Sequence[TunnelPlace]) -> None:
+        """Pass the places on to the processes that have tunnels."""
+
+    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+        """Apply changed and removed hosts."""
+
+
+class _ReportedPins(NamedTuple):
+    """The cluster keys in a host's last handshake. `enrolled`: it was on the enrollment list."""
+
+    host_key: PublicKey
+    pins: tuple[PublicKey, ...] | None
+    enrolled: bool
+
+
+class _TunnelShares:
+    """Counts the tunnels of one process by holder. See `HostTunnels._holder`."""
+
+    def __init__(self) -> None:
+        self._holders: dict[int, str] = {}
+        self._counts = Counter[str]()
+
+    def add(self, number: int, holder: str, capacity: int) -> bool:
+        """Count a tunnel, or return False if its holder has as many as are still free."""
+        if not may_have_more(capacity, len(self._holders), self._counts[holder]):
+            return False
+        self._holders[number] = holder
+        self._counts[holder] += 1
+        return True
+
+    def remove(self, number: int) -> None:
+        holder = self._holders.pop(number, None)
+        if holder is not None:
+            self._counts[holder] -= 1
+            if not self._counts[holder]:
+                del self._counts[holder]
+
+
+class HostTunnels:
+    """The tunnels of all processes of this gateway. The pool of `state` knows the enrolments."""
+
+    def __init__(self, gateway: TunnelGateway, state: DiscoveryState) -> None:
+        settings = gateway.settings
+        self._gateway = gateway
+        self._state = state
+        self._pool = state.pool
+        self.hosts = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
+        self._strangers = StrangerLimit(settings.tunnels.openings, settings.tunnels.failures)
+        self._opened = StrangerLimit(openings=_MAX_OPENED, failures=0)
+        self._shares: dict[str, _TunnelShares] = {}
+        self._verifier = HostVerifier(lambda: gateway.settings)
+        self._tokens: Mapping[str, EnrolmentToken] = {}
+        self._joins = JoinWriter(lambda: gateway.settings, lambda: self._pool.enrolments)
+        self._idle: dict[str, float] = {}
+        identity = identity_of(settings)
+        self.own_key = None if identity is None else identity.public_key
+        self._pins: dict[str, _ReportedPins] = {}
+        self._places: tuple[TunnelPlace, ...] = ()
+        self._run: asyncio.Task[None] | None = None
+        self._began = self._complete_at = math.inf
+        self._succeeds = False
+        self._successors: Sequence[TunnelPlace] = ()
+        self._successors_until = 0.0
+        self._inherited: dict[str, Enrolment] = {}
+        self._note = RateLimitedLogger(REPORT_SECONDS, _log)
+
+    def start(self) -> None:
+        """Begin to wait for hosts: from now on they can dial this gateway."""
+        self._began = self._complete_at = time.monotonic()
+
+    async def stop(self) -> None:
+        """Stop to look at enrolments."""
+        await end(self._run)
+        await self._verifier.stop()
+
+    # ---- how many hosts should be here (13.6) ----
+
+    def _before(self) -> int:
+        """Return how many hosts had tunnels before a restart. They are forgotten as lost ones."""
+        lasts = self._began + self._gateway.settings.discovery.unhealthy_ttl
+        return 0 if self._succeeds or time.monotonic() >= lasts else self._state.tunnelled_before
+
+    def _expected(self) -> int:
+        """Return how many hosts had tunnels before a restart, or have them elsewhere."""
+        elsewhere = (report.tunnelled for report in self._gateway.siblings)
+        return max(self._before(), *elsewhere, 0)
+
+    def _counts(self) -> Mapping[str, int]:
+        """Return how many hosts have tunnels to each process."""
+        return self.hosts.by_place(place.place_id for place in self._gateway.own_places)
+
+    def waits(self) -> Sequence[str]:
+        """Return why a gateway that has just started waits for hosts, if it does."""
+        # After a handover requests wait for the hosts, so load balancers need not move traffic.
+        if self._succeeds or time.monotonic() >= self._began + START_SECONDS:
+            return ()
+        here, wanted = min(self._counts().values(), default=0), self._expected()
+        if here >= wanted:
+            return ()
+        return (f"tunnels: {here} of {wanted} hosts have dialled",)
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault if hosts have no tunnel to a process for long."""
+        now, counts = time.monotonic(), self._counts()
+        wanted = max(self.hosts.served, self._expected())
+        place = min(counts, key=counts.__getitem__, default="")
+        if not place or counts[place] >= wanted:
+            self._complete_at = now
+        elif now >= self._complete_at + START_SECONDS:
+            facts = {"there": counts[place], "all": wanted, "place": place}
+            yield PartFault(ProblemId.TUNNELS_MISSING, facts)
+        if len(self.cluster_keys) > 1 and now >= self._began + START_SECONDS:
+            at_risk = (PinState.MISSING_KEY, PinState.UNKNOWN)
+            hosts = [host.host_id for host in self.host_pins() if host.state in at_risk]
+            if hosts:
+                yield PartFault(ProblemId.CLUSTER_KEY_PENDING, {"hosts": named(hosts)})
+
+    # ---- key rotation (13.4) ----
+
+    @property
+    def listed_keys(self) -> tuple[PublicKey, ...]:
+        """The cluster's keys in the directory."""
+        return self._gateway.view.own_keys
+
+    @property
+    def cluster_keys(self) -> tuple[PublicKey, ...]:
+        """The keys that a host should pin, beginning with the key that this gateway uses."""
+        if self.own_key is None:
+            return ()
+        return tuple(dict.fromkeys((self.own_key, *self.listed_keys)))
+
+    def host_pins(self) -> list[HostPins]:
+        """Return the stored cluster keys of every host that may use tunnels, sorted by id.
+
+        An enrollment does not say how its host connects, so this includes all enrolled hosts that
+        are not known from NATS.
+        """
+        cluster = self._gateway.settings.cluster
+        keys = self.cluster_keys
+        wall = time.time()
+        found = {host_id: one.pins for host_id, one in self._pins.items() if not one.enrolled}
+        for host_id, enrolment in self._pool.enrolments.items():
+            expired = enrolment.expires is not None and enrolment.expires <= wall
+            if enrolment.cluster == cluster and not expired:
+                reported = self._pins.get(host_id)
+                if reported is not None and reported.host_key == enrolment.key:
+                    found[host_id] = reported.pins
+                elif self._pool.record(host_id) is None:
+                    found[host_id] = None
+        return [
+            HostPins(
+                host_id=host_id,
+                connected=host_id in self.hosts.boots,
+                state=pin_state(found[host_id], keys),
+                pins=found[host_id],
+            )
+            for host_id in sorted(found)
+        ]
+
+    def open_tokens(self) -> list[str]:
+        """Return the ids of the tokens whose join strings may still be used by new hosts."""
+        wall = time.time()
+        return sorted(
+            token.token_id
+            for token in self._tokens.values()
+            # An ephemeral token that is used up gets its uses back.
+            if token.expires > wall and (token.ephemeral or not token.is_over(wall))
+        )
+
+    def _remember_pins(self, host_id: str, host_key: PublicKey) -> None:
+        self._pins.pop(host_id, None)
+        if len(self._pins) >= _MAX_REMEMBERED:
+            del self._pins[next(iter(self._pins))]
+        self._pins[host_id] = _ReportedPins(
+            host_key=host_key,
+            pins=self.hosts.pins(host_id),
+            enrolled=host_id in self._pool.enrolments,
+        )
+
+    # ---- the next generation of this gateway ----
+
+    def known(self) -> list[object]:
+        """Return the hosts that have tunnels as JSON: id, boot and description."""
+        told: list[object] = []
+        left = _MAX_APPS
+        for one in self.hosts.known():
+            record = self.hosts.record(one.host_id)
+            # Only the apps that the host was granted: the next generation may rely on this list.
+            if record is None or not record.apps:
+                continue
+            description = replace(one.description, apps=record.apps)
+            left -= len(description.apps)
+            if left < 0:
+                break
+            told.append([one.host_id, one.boot, description_members(description)])
+        return told
+
+    def expect(self, known: Sequence[object]) -> None:
+        """Have requests wait for hosts of the generation before, which dial this one now."""
+        now, self._succeeds = time.monotonic(), True
+        for host_id, boot, members in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
+            host = KnownHost(host_id, boot, read_description(members))
+            key = host.description.key
+            grant = self._grant_of(host_id, key)
+            if grant in _UNLISTED and self._verifier.is_set:
+                # The verifier is asked when the host dials. Until then its requests only wait.
+                cluster = self._gateway.settings.cluster
+                grant = Enrolment(host_id, key, cluster, host.description.apps)
+                self._inherited[host_id] = grant
+            self.hosts.expect(host, grant, now, HANDOVER_SECONDS)
+        if known:
+            self._look()
+
+    def hand_over(self, successors: Sequence[TunnelPlace]) -> None:
+        """Tell the hosts to dial the processes of the next generation.
+
+        A host dials a newly named process at once, even while it backs off from another one.
+        """
+        self._successors = successors
+        self._successors_until = time.monotonic() + HANDOVER_SECONDS
+        self._tell()
+
+    def _look(self) -> None:
+        """Tell what has changed, now and from now on."""
+        self._tell()
+        self._start()
+
+    def _start(self) -> None:
+        if self._run is None:
+            self._run = asyncio.create_task(self._look_on(), name="tunnels")
+
+    # ---- openings ----
+
+    async def judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
+        """Decide about an opening."""
+        try:
+            return await self._judge(asked)
+        except Exception:  # an error of ours must not leave the host without an answer
+            _log.exception("an opening could not be judged")
+            self.hosts.ended((asked.place_id, asked.number), TunnelEnd.LOST, time.monotonic())
+            self._release(asked.place_id, asked.number)
+            return RefusedTunnel(OpeningFault.NOT_READY, "an error of the gateway; try again")
+
+    async def _judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
+        opening, caller = asked.opening, caller_of(asked.client)
+        claims, described = opening.claims, opening.description
+        trust, now, wall = self._trust(asked), time.monotonic(), time.time()
+        verified = self._verifier.enrolment(claims.host_id)
+        known = trust.knows(opening) or (verified is not None and verified.key == described.key)
+        # The token's own uses limit its hosts, of which many may share one address.
+        invited = not known and trust.invites(opening, wall)
+        if wait := self._strangers.wait(caller, now, known=known or invited):
+            detail = "too many attempts from this address"
+            return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
+        try:
+            admission = judge(opening, asked.nonce, trust, now, wall)
+            if admission.token is not None:
+                if verified is not None and verified.key != described.key:
+                    raise not_enrolled()  # the id belongs to a host of the platform
+                durable = self._gateway.durable
+                assert durable is not None, "without a store there are no tokens"
+                request = JoinRequest(
+                    token=admission.token,
+                    host_id=claims.host_id,
+                    key=described.key,
+                    apps=admission.apps,
+                )
+                await self._joins.join(durable, request)
+            elif admission.unconfirmed:
+                claim = HostClaim(claims.host_id, described.key, opening.token)
+                allowed_apps(await self._verifier.verify(claim), described.apps)
+            check_boot(opening, trust.boots)
+        except OpeningRefused as refused:
+            if not (invited and refused.fault is OpeningFault.STATE_UNAVAILABLE):
+                self._strangers.judged(caller, now, good=False)
+            _log.info("tunnel of %s refused: %s", claims.host_id, refused)
+            return RefusedTunnel(refused.fault, refused.detail)
+        self._strangers.judged(caller, now, good=True)
+        places = [place for place, _ in self.hosts.tunnels(claims.host_id)]
+        if places.count(asked.place_id) >= _MAX_OF_HOST:
+            return RefusedTunnel(OpeningFault.OVERLOADED, "this host has too many tunnels here")
+        # Counted after the signature check, so that nobody else can use up a host's allowance.
+        if wait := self._opened.wait(f"{claims.host_id} {asked.place_id}", now, known=False):
+            detail = f"this host has opened {_MAX_OPENED} tunnels here within 60 s"
+            return RefusedTunnel(OpeningFault.TOO_MANY, detail, wait)
+        grant = self._grant_of(claims.host_id, described.key)
+        holder = self._holder(grant.apps if isinstance(grant, Enrolment) else admission.apps)
+        shares = self._shares.setdefault(asked.place_id, _TunnelShares())
+        if not shares.add(asked.number, holder, asked.capacity):
+            detail = "the hosts of this tenant or these apps hold their share of the connections"
+            text = f"tunnel of {claims.host_id} refused: {detail}; raise the limit of open files"
+            self._note(logging.WARNING, "share", text)
+            return RefusedTunnel(OpeningFault.OVERLOADED, detail)
+        self.hosts.opened((asked.place_id, asked.number), opening, grant, time.monotonic())
+        self._remember_pins(claims.host_id, described.key)
+        self._look()
+        return AdmittedTunnel(
+            *(claims.host_id, described.key, claims.boot, described.weight),
+            *(opening.resets, described.http2),
+            holder=holder,
+            app_url=self._app_url(grant, described.apps),
+        )
+
+    def _app_url(self, grant: Grant, announced: tuple[str, ...]) -> str:
+        """Return the URL of the first app that a host may serve, or "" if there is none."""
+        apps = grant.allowed(announced) if isinstance(grant, Enrolment) else ()
+        if not apps:
+            return ""
+        durable = self._gateway.durable
+        desired = None if durable is None else durable.desired
+        return app_url(apps[0], desired, self._gateway.settings)
+
+    def _holder(self, granted: Sequence[str]) -> str:
+        """Return whose share a host uses: its tenant's, or that of all hosts with the same grant.
+
+        It depends on the apps that the host was granted, because a host can choose the apps that
+        it announces.
+        """
+        durable = self._gateway.durable
+        for app_id in granted:
+            app = None if durable is None else durable.desired.app(app_id)
+            if app is not None and app.belongs_to != DEFAULT_TENANT:
+                return f"tenant {app.tenant}"
+        return f"apps {','.join(sorted(granted))}"
+
+    def _release(self, place_id: str, number: int) -> None:
+        if (shares := self._shares.get(place_id)) is not None:
+            shares.remove(number)
+
+    def follow(self, desired: Desired) -> list[Enrolment]:
+        """Use the present enrolment tokens. Return all enrolments, those by tokens first."""
+        own, tokens = self._gateway.settings.cluster, desired.all_of(EnrolmentToken)
+        self._tokens = {token.token_id: token for token in tokens if token.cluster == own}
+        if any(token.ephemeral for token in self._tokens.values()):
+            self._start()
+        by_token = (enrolment for token in self._tokens.values() for enrolment in token.enrolments)
+        return [*by_token, *desired.all_of(Enrolment)]
+
+    def address_of(self, cluster_id: str) -> tuple[str | None, tuple[str, ...]]:
+        """Return the URL at which hosts reach a cluster, and the keys to pin there.
+
+        The URL is None if this gateway does not know it. There are no keys if no pin is needed.
+        """
+        if cluster_id == self._gateway.settings.cluster:
+            return self._own_address()
+        peer = self._gateway.view.peers.get(cluster_id)
+        if peer is None or not peer.gateways:
+            return None, ()
+        first = peer.gateways[0]
+        if peer.plain:
+            # Gateways accept tunnels without TLS only from their own machine.
+            local = ip_address(first.host).is_loopback if first.by_address else False
+            return (first.url if local or first.host == "localhost" else None), ()
+        return first.url, tuple(key.text for key in peer.keys)
+
+    def _own_address(self) -> tuple[str, tuple[str, ...]]:
+        settings = self._gateway.settings
+        listen, own = settings.listen, settings.tunnels
+        if listen.links is not None:
+            bound, port = split_host_port(listen.links)
+            listed = sorted(self._gateway.view.gateway_names)
+            names = (*own.names, *listed, *settings.hostnames, bound)
+            url = f"https://{authority_of(names[0], port)}"
+            return url, tuple(key.text for key in self.cluster_keys)
+        if listen.https and settings.hostnames:
+            return f"https://{settings.hostnames[0]}:{split_host_port(listen.https[0])[1]}", ()
+        return f"http://{authority_of(*split_host_port(listen.http[0]))}", ()
+
+    async def _replace(self, token: EnrolmentToken, changed: EnrolmentToken) -> None:
+        """Store a changed token. Raises Conflict, StateUnavailable."""
+        durable = self._gateway.durable
+        assert durable is not None, "without a store there are no tokens"
+        stored = durable.desired.records.get(token_key(token.cluster, token.token_id))
+        if not isinstance(stored, Stored) or stored.record != token:
+            raise Conflict(0)
+        await durable.write(changed, stored.revision)
+
+    # ---- ephemeral enrolments ----
+
+    def idle(self) -> list[str]:
+        """Return the hosts of ephemeral tokens that have had no tunnel here for five minutes."""
+        now, tokens = time.monotonic(), self._tokens.values()
+        enrolled = (host_id for one in tokens if one.ephemeral for host_id, _ in one.hosts)
+        away = (host_id for host_id in enrolled if host_id not in self.hosts.boots)
+        self._idle = {host_id: self._idle.get(host_id, now) for host_id in away}
+        ended = [one for one, since in self._idle.items() if now >= since + EPHEMERAL_SECONDS]
+        # Sorted, so that all gateways name the same ones.
+        return sorted(ended)[:MAX_IDLE]
+
+    async def _end_enrolments(self) -> None:
+        """End the enrolments of ephemeral hosts that have no tunnel to any gateway."""
+        if not self._gateway.hears_all:
+            return  # who is silent may have their tunnels, and no token brings such a host back
+        reports = self._gateway.siblings
+        gone = {one for one in self.idle() if all(one in report.idle for report in reports)}
+        for token in list(self._tokens.values()) if gone else ():
+            left = token.end(gone)
+            if token.ephemeral and left != token:
+                with contextlib.suppress(Conflict, StateUnavailable):  # again in ten seconds
+                    await self._replace(token, left)
+                    ended = (host_id for host_id, _ in token.hosts if host_id in gone)
+                    _log.info("enrolments by token %s have ended: %s", token.token_id, named(ended))
+
+    def _trust(self, asked: AskedOpening) -> TunnelTrust:
+        gateway = self._gateway
+        settings = gateway.settings
+        names = gateway.view.gateway_names.union(settings.hostnames, settings.tunnels.names)
+        return TunnelTrust(
+            cluster=settings.cluster,
+            names=names | _LOCAL_NAMES if asked.local else names,
+            enrolments=self._enrolments(asked.opening) if gateway.trusting else None,
+            boots=self.hosts.boots,
+            tokens=self._tokens,
+            can_store=gateway.durable is not None,
+            verifier=self._verifier.is_set,
+        )
+
+    def _enrolments(self, opening: TunnelOpening) -> Mapping[str, Enrolment]:
+        """Return the enrolment list, or in development that of a host with its first key."""
+        if self._gateway.settings.trust.mode == "enrolment":
+            return self._pool.enrolments
+        host_id = opening.claims.host_id
+        before = self.hosts.record(host_id) or self._pool.record(host_id)
+        grant = self._grant_of(host_id, opening.description.key if before is None else before.key)
+        return {host_id: grant} if isinstance(grant, Enrolment) else {}
+
+    def _grant_of(self, host_id: str, key: PublicKey) -> Grant:
+        grant = self._pool.grant(host_id, key, time.monotonic(), time.time())
+        if grant in _UNLISTED:
+            inherited = self._inherited.get(host_id) if self.hosts.is_expected(host_id) else None
+            return self._verifier.enrolment(host_id) or inherited or grant
+        return grant
+
+    # ---- what follows ----
+
+    def ended(self, ended: EndedTunnel) -> None:
+        """Record the end of a tunnel."""
+        now, why = time.monotonic(), ended.end
+        self._release(ended.place_id, ended.number)
+        tunnel = self.hosts.ended((ended.place_id, ended.number), why, now)
+        if tunnel is not None:
+            text = f"a tunnel of {tunnel.host_id} to place {ended.place_id}"
+            self._note(logging.INFO, why, f"{text} ended after {now - tunnel.since:.0f} s: {why}")
+        self._tell()
+
+    def measured(self, place_id: str, round_trips: Mapping[int, float]) -> None:
+        """Record the round trips of tunnels in seconds, by their number."""
+        self.hosts.measured(place_id, round_trips)
+
+    def left(self, place_id: str) -> None:
+        """Record the end of a process, and of its tunnels."""
+        self._shares.pop(place_id, None)
+        self.hosts.left(place_id, time.monotonic())
+        self._tell()
+
+    def _tell(self) -> None:
+        gateway, own = self._gateway, self._gateway.own_places
+        others = (TunnelPlace(*one) for report in gateway.siblings for one in report.places)
+        # Later they may be gone again, and hosts would keep looking for them.
+        successors = self._successors if time.monotonic() < self._successors_until else ()
+        places = (*own, *successors, *others, *gateway.unknown_places)
+        if places != self._places:
+            self._places = places
+            gateway.tell_places(places)
+        if own:  # a gateway that drains has fewer and fewer
+            self._state.keep_tunnelled(max(self.hosts.served, self._before()))
+        updates, removed = self.hosts.changes()
+        if updates or removed:
+            gateway.dialled(updates, removed)
+
+    async def _look_on(self) -> None:
+        due = 0.0
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            try:
+                now = time.monotonic()
+                self._verifier.renew(self.hosts.boots)
+                self.hosts.look(self._grant_of, now)
+                self._tell()
+                if now >= due:
+                    due = now + REPORT_SECONDS
+                    await self._end_enrolments()
+            except Exception:  # an error of ours must not leave a lost enrolment unseen
+                _log.exception("the tunnels could not be looked at; again soon")

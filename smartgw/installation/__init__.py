@@ -1,1 +1,0 @@
-"""What is installed, and how it was built. Builds import this, so it needs no other package."""

@@ -1,1 +1,0 @@
-"""Models by name: catalogues, and which deployment serves a call."""

@@ -1,1 +1,0 @@
-"""The directory of clusters, and TLS between their gateways."""

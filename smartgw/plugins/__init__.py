@@ -1,1 +1,0 @@
-"""Changes, checks and answers requests by the rules of an app (contract 15.13)."""

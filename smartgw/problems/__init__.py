@@ -1,1 +1,0 @@
-"""What is wrong now, why, and what to do (contract 17)."""

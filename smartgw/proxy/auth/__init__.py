@@ -1,0 +1,1 @@
+"""Authenticates callers by API key or JWT."""

@@ -1,0 +1,339 @@
+"""Finds out who calls an app, by the credential that a request shows (contract 14.2 to 14.9).
+
+The credential ends here: no host and no other gateway gets it.
+"""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.errors import Reason
+from smartgw.base.header_names import LINE_NAMES
+from smartgw.proxy.auth.api_keys import (
+    DEFAULT_TENANT,
+    PREFIX,
+    ApiKey,
+    digest_of,
+    end_of,
+    id_in,
+    judge_key,
+    refusal_of,
+)
+from smartgw.proxy.auth.credential_watch import CredentialWatch, requires_caller
+from smartgw.proxy.auth.issued_tokens import IssuedTokens
+from smartgw.proxy.auth.scopes import EVERYTHING, may_use
+from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.consumer import (
+    WRONG_KIND,
+    CallerRefusal,
+    Consumer,
+    ConsumerKind,
+    ValidCredential,
+    is_for,
+)
+from smartgw.routing.credentials import SUBPROTOCOL, ShownCredential, has_key, shown, without_keys
+from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.transport import headers
+from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw_hosts.http.heads import RequestHead
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.core import AuthConfig, IssuerConfig
+    from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
+
+Then = Callable[[Exchange, CallerRefusal | None], None]
+
+_READS: Final = frozenset((b"GET", b"HEAD"))
+_PREFIX: Final = PREFIX.encode()
+_MAX_FIELDS: Final = 512
+_MAX_OPENED: Final = 8_192
+_ANY: Final = AppTerms(keys=True, sessions=True)
+"""The terms behind the plugin `consumers`, which decides who of them may pass."""
+_UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
+_STALE: Final = CallerRefusal(Reason.ACCESS_UNKNOWN)
+_OUT_OF_SCOPE: Final = CallerRefusal(
+    Reason.NOT_ALLOWED, "the key does not allow this method and path"
+)
+
+
+class _ValidText:
+    """The text of a key that has opened an app."""
+
+    __slots__ = ("consumer", "credential", "scopes")
+
+    def __init__(self, key: ApiKey, consumer: Consumer, text: str) -> None:
+        self.consumer = consumer
+        self.credential = ValidCredential(end_of(key, text), digest=digest_of(text))
+        self.scopes = None if EVERYTHING in key.scopes else key.scopes
+
+
+class Authenticator:
+    """Knows the API keys, and asks for those of issuers.
+
+    Attributes:
+        source: where the keys of issuers come from, None without any.
+        stale: the shared state is so old that nobody knows who may call (14.21).
+        watch: ends open requests when their credential is no longer valid.
+    """
+
+    def __init__(self, handler: ExchangeHandler, snapshot: Callable[[], Snapshot]) -> None:
+        self._handler = handler
+        self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
+        self._then: Then = self._go_on
+        self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
+        # What was judged before, for clients repeat their fields and show one key many times.
+        self._fields: dict[tuple[bytes, ...], ShownCredential] = {}
+        self._opened: dict[tuple[bytes, str, str], _ValidText] = {}
+        self._tokens: AppTokens | None = None
+        self._cookies: frozenset[bytes] = frozenset()
+        self._auth: AuthConfig | None = None
+        self._issued = IssuedTokens(())
+        self.source: IssuerSource | None = None
+        self.stale = False
+
+    def configure(self, auth: "AuthConfig") -> None:
+        """Apply settings to new requests."""
+        self._auth = auth
+        self._issued = IssuedTokens([(one.issuer, one.audience) for one in auth.issuer])
+        self._fields.clear()
+        self._cookies = frozenset(one.cookie.encode() for one in _issuers(auth) if one.cookie)
+        if self._tokens is not None:
+            self._tokens.configure(_issuers(auth), auth.skew)
+
+    async def stop(self) -> None:
+        """Give up all questions about issuers."""
+        self.watch.stop()
+        if self._tokens is not None:
+            await self._tokens.stop()
+
+    def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
+        """Apply changed and removed API keys, also to open requests."""
+        if changes:
+            self._opened.clear()
+        for key_id, key in changes.items():
+            if key is None:
+                self._keys.pop(key_id, None)
+            else:
+                self._keys[key_id] = key, key.consumer
+        self.watch.take_keys(changes)
+
+    def settle(self, exchange: Exchange, terms: AppTerms | None) -> Reason | FilterAction | None:
+        """Settle who calls an app with these terms, or of which nothing is said."""
+        if exchange.mark is not None:
+            return self._told(exchange, self._hold(exchange, terms))
+        if terms is None or not terms.asks:
+            if terms is not None and self.stale and terms.closed:
+                return Reason.ACCESS_UNKNOWN
+            if not requires_caller(exchange.routed):
+                self._keep_ours(exchange)
+                return None
+            terms = _ANY
+        found = self.identify(exchange, terms, self._then)
+        return found if isinstance(found, FilterAction) else self._told(exchange, found)
+
+    def withhold(self, exchange: Exchange) -> None:
+        """Remove the credentials that remain in a request which a tenant will see (14.20)."""
+        request, routed = exchange.request, exchange.routed
+        lines = self._issued.removed(request.lines)
+        if lines is not request.lines:
+            exchange.request = headers.with_lines(request, lines)
+            if routed is not None:
+                names = {LINE_NAMES[line] for line in set(request.lines).difference(lines)}
+                routed.withheld = [line for line in request.lines if LINE_NAMES[line] in names]
+
+    def lines_for_routes(self, request: RequestHead, vhost: VirtualHost) -> list[bytes]:
+        """Return the header lines that the routes of an app may match on."""
+        return self._issued.redacted(request.lines) if reaches_tenant(vhost) else request.lines
+
+    def identify(
+        self, exchange: Exchange, terms: AppTerms, then: Then
+    ) -> CallerRefusal | FilterAction | None:
+        """Set the consumer of a request, and remove its credential.
+
+        Return why the caller may not go on, or None. WAIT: `then` gets that later.
+        """
+        request = exchange.request
+        found = self._shown(request)
+        if found.changed:
+            exchange.request = headers.with_lines(request, found.lines)
+        if self.stale and terms.closed:
+            return _STALE
+        if not found.valid:
+            return _UNAUTHORIZED
+        credential = found.credential
+        if credential is None and found.cookie is not None and _is_own_page(exchange):
+            credential = found.cookie
+        # Who is inside the platform needs none. One that is shown is judged all the same.
+        optional = terms.anyone or exchange.inside
+        if credential is None:
+            return None if optional else _UNAUTHORIZED
+        if found.subprotocol:
+            exchange.subprotocol = SUBPROTOCOL + credential
+        if credential.startswith(_PREFIX):
+            return self._by_key(exchange, terms, credential, optional=optional)
+        if self._tokens is None:
+            assert self._auth is not None
+            if not _issuers(self._auth) or self.source is None:
+                return _UNAUTHORIZED
+            # Late, for it takes memory that others need not spend.
+            from smartgw.proxy.auth.token_cache import AppTokens
+
+            self._tokens = AppTokens(self._handler, self.source)
+            self.configure(self._auth)
+        return self._tokens.identify(exchange, credential, terms, then, optional=optional)
+
+    def _shown(self, request: RequestHead) -> ShownCredential:
+        """Return what a request shows. Clients repeat most of their fields."""
+        if request.upgrade:  # each WebSocket has a key of its own
+            return shown(request.lines, self._cookies)
+        lines = tuple(request.lines)
+        found = self._fields.get(lines)
+        if found is None:
+            found = shown(request.lines, self._cookies)
+            if len(self._fields) >= _MAX_FIELDS:
+                self._fields.clear()
+            self._fields[lines] = found
+        return found
+
+    def presume(self, request: RequestHead) -> str | None:
+        """Return the id of the consumer that a request claims to come from, or None.
+
+        Nothing is verified. It chooses the side of a rollout, which comes before the route that
+        may ask for a consumer. Who may call is the same on both sides.
+        """
+        found = self._shown(request)
+        credential = (found.credential or found.cookie or b"").decode("latin-1")
+        if credential.startswith(PREFIX):
+            key_id = id_in(credential)
+            return key_id if key_id in self._keys else None
+        if not credential or self._auth is None or not (issuers := _issuers(self._auth)):
+            return None
+        from smartgw.proxy.auth.jwt import claimed_consumer
+
+        return claimed_consumer(credential, {one.issuer: "session" in one.roles for one in issuers})
+
+    def _is_trusted(self, credential: ValidCredential) -> bool:
+        return self._tokens is not None and self._tokens.is_trusted(credential)
+
+    def foresee(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
+        """Return why a caller with this key may not call the app, or None.
+
+        Without a key, only the address is known.
+        """
+        vhost, request = exchange.vhost, exchange.request
+        assert vhost is not None
+        terms = vhost.policy.terms
+        if terms is None or not terms.asks:
+            return None
+        if not key_id:
+            return None if terms.anyone else _UNAUTHORIZED
+        key, consumer = self._keys.get(key_id, (None, None))
+        if key is None or key.tenant != (vhost.tenant or DEFAULT_TENANT):
+            return _UNAUTHORIZED
+        refusal = refusal_of(key, key.expires, vhost.app_id, time.time())
+        if refusal is None and not may_use(key.scopes, request.method, request.target):
+            refusal = _OUT_OF_SCOPE
+        exchange.consumer = consumer
+        return refusal if refusal is not None or terms.keys or terms.anyone else WRONG_KIND
+
+    def _by_key(
+        self, exchange: Exchange, terms: AppTerms, text: bytes, *, optional: bool
+    ) -> CallerRefusal | None:
+        vhost, request = exchange.vhost, exchange.request
+        assert vhost is not None
+        asked = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
+        valid = self._opened.get(asked)
+        ends = None if valid is None else valid.credential.ends
+        if valid is None or (ends is not None and time.time() >= ends):
+            judged = self._judge(exchange, text.decode("ascii"), asked[1], asked[2])
+            if not isinstance(judged, _ValidText):
+                return judged
+            if len(self._opened) >= _MAX_OPENED:
+                self._opened.clear()
+            valid = self._opened[asked] = judged
+        exchange.consumer = valid.consumer
+        exchange.credential = valid.credential
+        if valid.scopes is not None and not may_use(valid.scopes, request.method, request.target):
+            return _OUT_OF_SCOPE
+        return None if optional or terms.keys else WRONG_KIND
+
+    def _judge(
+        self, exchange: Exchange, text: str, app_id: str, tenant: str
+    ) -> _ValidText | CallerRefusal:
+        """Judge the text of a key. The log names who has the right one, even if it is refused."""
+        known = self._keys.get(id_in(text) or "")
+        refusal = judge_key(text, None if known is None else known[0], app_id, tenant, time.time())
+        if known is None or refusal == _UNAUTHORIZED:
+            return _UNAUTHORIZED
+        key, exchange.consumer = known
+        return refusal or _ValidText(key, known[1], text)
+
+    def _hold(self, exchange: Exchange, terms: AppTerms | None) -> CallerRefusal | None:
+        """Hold what another gateway says of the caller against our own records (14.2)."""
+        mark = exchange.mark
+        assert mark is not None
+        if self.stale and terms is not None and terms.closed:
+            return _STALE
+        consumer = mark.consumer
+        if consumer is not None and consumer.kind is ConsumerKind.KEY:
+            key, consumer = self._keys.get(consumer.name, (None, None))
+            if key is None:
+                return _UNAUTHORIZED
+            if key.revoked is not None:
+                return CallerRefusal(Reason.CREDENTIAL_REVOKED)
+            exchange.credential = ValidCredential(key.expires)
+        exchange.consumer = consumer
+        if terms is None or not terms.asks:
+            self._keep_ours(exchange)
+            return None
+        request = exchange.request
+        if headers.CREDENTIAL in request.noted:
+            exchange.request = headers.with_lines(request, shown(request.lines).lines)
+        if mark.inside or mark.by_route or is_for(terms, consumer):
+            return None
+        return _UNAUTHORIZED if consumer is None else WRONG_KIND
+
+    def _keep_ours(self, exchange: Exchange) -> None:
+        """Remove API keys from a request for an app that has credentials of its own (14.20)."""
+        request = exchange.request
+        sent = request.noted.get(headers.CREDENTIAL)
+        if sent is not None and has_key(sent):
+            exchange.request = headers.with_lines(request, without_keys(request.lines))
+
+    def _told(self, exchange: Exchange, refusal: CallerRefusal | None) -> Reason | None:
+        if refusal is None:
+            if exchange.credential is not None:
+                self.watch.add(exchange)
+            return None
+        exchange.detail = refusal.detail
+        return refusal.reason
+
+    def _go_on(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
+        self._handler.resume(exchange, self._told(exchange, refusal))
+
+
+def reaches_tenant(vhost: VirtualHost) -> bool:
+    """Return whether an app is a tenant's, or is a catalogue, whose hosts may be a tenant's."""
+    if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
+        return True
+    terms = vhost.policy.terms
+    return terms is not None and terms.catalogue is not None
+
+
+def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":
+    """Return the issuers whose tokens callers of apps may have."""
+    return [one for one in auth.issuer if {"caller", "session"} & {*one.roles}]
+
+
+def _is_own_page(exchange: Exchange) -> bool:
+    """Return whether a cookie counts: for reads, and for requests of the app's own pages.
+
+    Any page can have a browser send the cookie. WebSockets can be read by any page, so they count
+    as writes.
+    """
+    request = exchange.request
+    origin = request.noted.get(headers.ORIGIN)
+    scheme = exchange.downstream.client_address.caller_scheme(request)
+    if origin is not None and origin == b"%b://%b" % (scheme, request.authority.lower()):
+        return True
+    return request.method in _READS and not request.upgrade

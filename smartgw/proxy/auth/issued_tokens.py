@@ -1,0 +1,102 @@
+"""Keeps the installation's credentials away from the apps of tenants (contract 14.20).
+
+A token of a configured issuer is valid at the apps of all tenants, and browsers send an issuer's
+cookie to open apps too. Tokens are recognized by their `iss` and `aud` claims, in any header. The
+signature is not verified, because removing a forged or expired token does no harm.
+"""
+
+import base64
+import json
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from smartgw.routing.credentials import COOKIE, SUBPROTOCOLS, has_key, masked
+from smartgw_hosts.http.syntax import name_as_read
+
+# The middle part of a JWT. A JSON object starts with "ey" or "ew" in base64, and with "I", "C" or
+# "D" after leading white space.
+_PAYLOAD: Final = re.compile(rb"\.((?:e[wy]|[CDI])[\w-]{18,}+)(?=\.)")
+_SIGNATURE: Final = re.compile(rb"(\.[\w-]{20,}+\.)[\w.-]++")
+_SEPARATORS: Final = {COOKIE: b";", SUBPROTOCOLS: b","}
+_MAX_PAYLOADS: Final = 32
+"""Payloads decoded for one request. With more, each counts as a credential."""
+_MAX_CACHED: Final = 256
+
+
+class IssuedTokens:
+    """Finds the tokens of the configured issuers, and API keys, in header lines."""
+
+    def __init__(self, issuers: Iterable[tuple[str, str]]) -> None:
+        """`issuers` has the `iss` and `aud` of each issuer."""
+        self._issuers = tuple(issuers)
+        self._cache: dict[bytes, bool] = {}
+
+    def removed(self, lines: list[bytes]) -> list[bytes]:
+        """Return the lines without credentials, or the same list if there are none.
+
+        The other cookies and subprotocols in a line are kept.
+        """
+        found = self._find(lines)
+        if found is None:
+            return lines
+        kept = []
+        for line in lines:
+            name, _, value = line.partition(b":")
+            if not _contains(value, found) or name.lower() == b"host":
+                kept.append(line)
+            elif separator := _SEPARATORS.get(name_as_read(name)):
+                items = [item.strip(b" \t") for item in value.split(separator)]
+                if others := [item for item in items if not _contains(item, found)]:
+                    # The type marks lines that HTTP/2 must not compress (http2_fields.py).
+                    kept.append(type(line)(b"%b: %b" % (name, (separator + b" ").join(others))))
+        return kept
+
+    def redacted(self, lines: list[bytes]) -> list[bytes]:
+        """Return the lines without the secret part of each credential.
+
+        Routes match on these lines. Otherwise a tenant could learn a credential character by
+        character, from the route that each request takes.
+        """
+        found = self._find(lines)
+        if found is None:
+            return lines
+        return [
+            masked(_SIGNATURE.sub(rb"\1", line)) if _contains(line, found) else line
+            for line in lines
+        ]
+
+    def _find(self, lines: list[bytes]) -> set[bytes] | None:
+        """Return the payloads of the issuers' tokens, or None if there is no credential at all."""
+        text = b"\n".join(lines)
+        payloads = set(_PAYLOAD.findall(text)) if self._issuers else set()
+        if 0 < len(payloads) <= _MAX_PAYLOADS:
+            payloads = {payload for payload in payloads if self._is_issued(payload)}
+        return payloads if payloads or _has_key(text) else None
+
+    def _is_issued(self, payload: bytes) -> bool:
+        issued = self._cache.get(payload)
+        if issued is None:
+            if len(self._cache) >= _MAX_CACHED:
+                self._cache.clear()
+            issued = self._cache[payload] = self._names_issuer(payload)
+        return issued
+
+    def _names_issuer(self, payload: bytes) -> bool:
+        try:
+            claims = json.loads(base64.urlsafe_b64decode(payload + b"=="))
+        except (ValueError, RecursionError):
+            return False
+        if not isinstance(claims, dict):
+            return False
+        audience = claims.get("aud")
+        audiences = audience if isinstance(audience, list) else [audience]
+        return any(claims.get("iss") == iss and aud in audiences for iss, aud in self._issuers)
+
+
+def _contains(text: bytes, payloads: set[bytes]) -> bool:
+    return _has_key(text) or not payloads.isdisjoint(_PAYLOAD.findall(text))
+
+
+def _has_key(text: bytes) -> bool:
+    return text.find(b"sgw_") >= 0 and has_key(text)

@@ -1,0 +1,355 @@
+"""Verifies bearer tokens, for the API and for apps (contract 10.2, 14.7).
+
+A token is a signed JWT. Its issuer, audience and times must be right. Nothing in its payload counts
+before the signature is verified.
+"""
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, Final
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import load_der_private_key
+
+from smartgw.base.errors import Reason
+from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights, rights_of
+from smartgw.proxy.auth.jwks import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
+from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.consumer import (
+    NO_ROLE,
+    WRONG_KIND,
+    CallerRefusal,
+    Consumer,
+    ConsumerKind,
+    rule_for,
+)
+from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
+from smartgw_hosts.protocol.strict_json import parse_object
+
+MAX_TOKEN_BYTES: Final = 8_192
+_MAX_AUDIENCES: Final = 32
+_MAX_VALUES: Final = 512
+"""Maximum number of JSON values in the header and in the claims."""
+# RFC 8725 3.11: a token of another kind, such as a logout token, is no credential.
+_KINDS: Final = frozenset(("jwt", "at+jwt", "application/at+jwt"))
+_BEARER = re.compile(r"[Bb][Ee][Aa][Rr][Ee][Rr] ([A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+)")
+# Signed by a key that nobody trusts: verified where there is nothing to verify, so that how long
+# a refusal takes tells nothing (10.1).
+_DECOY_KEY = parse_keys(
+    b'{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
+).nameless[0]
+_DECOY_TOKEN = f"eyJhbGciOiJFZERTQSJ9.{'QUFB' * 60}.{'A' * 85}Q"
+
+
+class Role(StrEnum):
+    """The kind of a caller. The API knows only the first two."""
+
+    SERVICE = "service"
+    SESSION = "session"
+    CALLER = "caller"
+
+
+class Refusal(StrEnum):
+    """Why a credential is refused. Operators see it, callers do not."""
+
+    MISSING = "missing"
+    MALFORMED = "malformed"
+    WRONG_ALGORITHM = "wrong_algorithm"
+    UNKNOWN_ISSUER = "unknown_issuer"
+    UNKNOWN_KEY = "unknown_key"
+    BAD_SIGNATURE = "bad_signature"
+    WRONG_AUDIENCE = "wrong_audience"
+    EXPIRED = "expired"
+    NOT_YET_VALID = "not_yet_valid"
+    BAD_CLAIMS = "bad_claims"
+    ROLE_NOT_GRANTED = "role_not_granted"
+    NOT_A_SERVICE = "not_a_service"
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """An authenticated caller.
+
+    Attributes:
+        issuer: the issuer of the token, or "operator".
+        subject: the token's subject, 1 to 256 characters.
+        session_id: the token's `sid`, or else its subject. Limits and quotas identify a session by
+            issuer and session id (contract 8.5).
+        roles: the roles that the issuer gives it, for apps.
+        ends: Unix seconds at which its token ends, clocks that differ included.
+        rights: what a service may do at the API.
+    """
+
+    role: Role
+    issuer: str
+    subject: str
+    session_id: str
+    roles: frozenset[str] = field(default=frozenset(), compare=False)
+    ends: float = field(default=math.inf, compare=False)
+    rights: ServiceRights = field(default=UNBOUNDED, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Issuer:
+    """A trusted issuer of tokens.
+
+    Attributes:
+        name, audience: required values of `iss` and `aud`.
+        roles: the roles that it may grant. With only one, a token may omit its role.
+        role_claim: the claim with the caller's roles for apps. Dots lead into an object.
+        may: the most that its services may do at the API.
+    """
+
+    name: str
+    audience: str
+    roles: frozenset[Role]
+    keys: KeySet
+    role_claim: str = "roles"
+    may: frozenset[Right] = EVERY_RIGHT
+
+
+def bearer(fields: Sequence[str]) -> str | Refusal:
+    """Return the token in the Authorization fields of a request (RFC 6750 2.1), or why there is
+    none.
+    """
+    if not fields:
+        return Refusal.MISSING
+    found = _BEARER.fullmatch(fields[0])
+    if len(fields) > 1 or found is None or len(found[1]) > MAX_TOKEN_BYTES:
+        return Refusal.MALFORMED
+    return found[1]
+
+
+@dataclass(frozen=True, slots=True)
+class Claimed:
+    """The unverified claims of a token that select its key."""
+
+    issuer: str
+    kid: str | None
+    algorithm: str
+
+
+def claimed(token: str) -> Claimed | Refusal:
+    """Return the issuer and key id that a token claims, or why it is refused."""
+    try:
+        if len(token) > MAX_TOKEN_BYTES:
+            return Refusal.MALFORMED
+        header_part, payload_part, _ = token.split(".")
+        header = parse_object(decode64(header_part), _MAX_VALUES)
+        payload = parse_object(decode64(payload_part), _MAX_VALUES)
+    except ValueError:
+        return Refusal.MALFORMED
+    algorithm = header.get("alg")
+    if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
+        return Refusal.WRONG_ALGORITHM
+    kid, kind = header.get("kid", ""), header.get("typ", "JWT")
+    issuer = payload.get("iss")
+    if not isinstance(kid, str) or not isinstance(kind, str) or not isinstance(issuer, str):
+        return Refusal.MALFORMED
+    if kind.lower() not in _KINDS or {"crit", "b64"} & header.keys():
+        return Refusal.MALFORMED
+    return Claimed(issuer, kid or None, algorithm)
+
+
+def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None:
+    """Return the `Consumer.text` that a token claims, or None. Nothing is verified.
+
+    `has_sessions` tells for each known issuer whether its tokens may be those of sessions.
+    """
+    found = claimed(token)
+    if isinstance(found, Refusal) or found.issuer not in has_sessions:
+        return None
+    claims = parse_object(decode64(token.split(".")[1]))
+    name = (has_sessions[found.issuer] and claims.get("sid")) or claims.get("sub")
+    return f"{found.issuer} {name}"
+
+
+def judge(
+    token: str | Refusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
+) -> Caller | Refusal:
+    """Verify a token. Return its caller, or why it is refused.
+
+    `now` is in Unix seconds, `skew` in seconds. It verifies exactly one signature, whatever the
+    token.
+    """
+    found = token if isinstance(token, Refusal) else claimed(token)
+    issuer = key = None
+    refusal = found if isinstance(found, Refusal) else None
+    if isinstance(found, Claimed):
+        issuer = issuers.get(found.issuer)
+        key = None if issuer is None else issuer.keys.find(found.kid)
+        if issuer is None:
+            refusal = Refusal.UNKNOWN_ISSUER
+        elif key is None:
+            refusal = Refusal.UNKNOWN_KEY
+        elif found.algorithm not in key.algorithms:
+            refusal = Refusal.WRONG_ALGORITHM
+    if refusal is not None or key is None or issuer is None or not isinstance(found, Claimed):
+        _verified(_DECOY_TOKEN, ED25519, _DECOY_KEY)
+        return refusal or Refusal.MALFORMED
+    payload = _verified(str(token), found.algorithm, key)
+    if payload is None:
+        return Refusal.BAD_SIGNATURE
+    return _caller(parse_object(payload), issuer, now, skew)
+
+
+def refused(refusal: Refusal) -> CallerRefusal:
+    """Return what a caller of an app hears. Only who has a good signature hears more."""
+    expired = refusal is Refusal.EXPIRED
+    return CallerRefusal(Reason.CREDENTIAL_EXPIRED if expired else Reason.UNAUTHORIZED)
+
+
+def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer | CallerRefusal:
+    """Return who calls an app with a good token, or why the token does not open it.
+
+    `optional`: the app is for everybody, or the caller needs no credential.
+    """
+    if caller.role is Role.SERVICE:
+        return CallerRefusal(Reason.UNAUTHORIZED)  # one for our API is nobody's here
+    if caller.role is Role.SESSION:
+        return identity_of(caller) if terms.sessions or optional else WRONG_KIND
+    rule = rule_for(terms.issuers, caller.issuer, caller.subject, caller.roles)
+    if rule is None and not optional:
+        return NO_ROLE if terms.issuers else WRONG_KIND
+    return identity_of(caller, role="" if rule is None else rule.role)
+
+
+def identity_of(caller: Caller, role: str = "") -> Consumer:
+    """Return whom a verified caller or session token identifies. This grants no access."""
+    if caller.role is Role.SESSION:
+        return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
+    return Consumer(ConsumerKind.TOKEN, caller.subject, caller.issuer, role, caller.roles)
+
+
+def _verified(token: str, algorithm: str, key: IssuerKey) -> bytes | None:
+    """Return the payload if `key` has signed it (RFC 7515 5.2), else None."""
+    signed, _, signature = token.rpartition(".")
+    try:
+        key.verify(algorithm, decode64(signature), signed.encode("ascii"))
+        return decode64(signed.partition(".")[2])
+    except (InvalidSignature, ValueError):
+        return None
+
+
+def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) -> Caller | Refusal:
+    audience = claims.get("aud")
+    audiences = audience if isinstance(audience, list) else [audience]
+    if not all(isinstance(one, str) for one in audiences) or len(audiences) > _MAX_AUDIENCES:
+        return Refusal.BAD_CLAIMS
+    expires = _time(claims.get("exp"))
+    begins, issued = (_time(claims.get(name, 0)) for name in ("nbf", "iat"))
+    subject, session_id = claims.get("sub"), claims.get("sid", claims.get("sub"))
+    if expires is None or begins is None or issued is None:
+        return Refusal.BAD_CLAIMS
+    if not _is_name(subject) or not _is_name(session_id):
+        return Refusal.BAD_CLAIMS
+    if issuer.audience not in audiences:
+        return Refusal.WRONG_AUDIENCE
+    if now >= expires + skew:
+        return Refusal.EXPIRED
+    if now < max(begins, issued) - skew:
+        return Refusal.NOT_YET_VALID
+    role = _role(claims, issuer.roles)
+    if role is None:
+        return Refusal.ROLE_NOT_GRANTED
+    roles = _app_roles(claims, issuer.role_claim)
+    try:
+        rights = rights_of(claims, issuer.may) if role is Role.SERVICE else UNBOUNDED
+    except ValueError:
+        return Refusal.BAD_CLAIMS
+    return Caller(role, issuer.name, str(subject), str(session_id), roles, expires + skew, rights)
+
+
+def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:
+    default = next(iter(granted)) if len(granted) == 1 else None
+    told = claims.get("role", default)
+    if isinstance(told, str) and told in granted:
+        return Role(told)
+    # Issuers that are not made for this gateway use the claim as they like, or not at all.
+    return Role.CALLER if Role.CALLER in granted else None
+
+
+def _app_roles(claims: Mapping[str, Any], name: str) -> frozenset[str]:
+    """Return the roles in a claim: a list, or words with spaces between."""
+    found: object = claims.get(name)
+    if found is None:
+        found = claims
+        for part in name.split("."):
+            found = found.get(part) if isinstance(found, Mapping) else None
+    words = found.split(" ") if isinstance(found, str) else found
+    if not isinstance(words, list):
+        return frozenset()
+    return frozenset(word for word in words if isinstance(word, str) and word)
+
+
+def _time(value: object) -> float | None:
+    """Return a NumericDate (RFC 7519 2), or None if it is out of range."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return None
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
+    return float(value) if 0 <= value < 1 << 40 else None
+
+
+def _is_name(value: object) -> bool:
+    return isinstance(value, str) and 1 <= len(value) <= MAX_NAME and value.isprintable()
+
+
+ISSUER: Final = "smartgw-development"
+AUDIENCE: Final = "smartgw"
+
+
+def key_set(keys: Sequence[PublicKey]) -> str:
+    """Return public keys as a JWK set (RFC 7517, RFC 8037)."""
+    members = [
+        {
+            "kty": "OKP",
+            "crv": "Ed25519",
+            "use": "sig",
+            "alg": ED25519,
+            "kid": key.key_id,
+            "x": encode64(key.value),
+        }
+        for key in keys
+    ]
+    return json.dumps({"keys": members}, indent=2) + "\n"
+
+
+def mint(
+    identity: Identity,
+    role: Role,
+    subject: str,
+    *,
+    now: float,
+    ttl: float,
+    issuer: str = ISSUER,
+    audience: str = AUDIENCE,
+    session_id: str | None = None,
+    rights: ServiceRights = UNBOUNDED,
+) -> str:
+    """Return a signed token that is valid from `now` (Unix seconds) for `ttl` seconds."""
+    # Late, for gateways make none.
+    import jwt
+
+    key = load_der_private_key(identity.pkcs8(), None)
+    assert isinstance(key, Ed25519PrivateKey)
+    claims: dict[str, object] = {
+        "iss": issuer,
+        "aud": audience,
+        "sub": subject,
+        "role": role.value,
+        "iat": int(now),
+        "exp": int(now + ttl),
+    }
+    if session_id is not None:
+        claims["sid"] = session_id
+    if rights.tenants is not None:
+        claims["tenants"] = sorted(rights.tenants)
+    if rights.may != EVERY_RIGHT:
+        claims["may"] = sorted(rights.may)
+    return jwt.encode(claims, key, ED25519, headers={"kid": identity.public_key.key_id})

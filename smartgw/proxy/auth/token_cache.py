@@ -1,0 +1,277 @@
+"""Verifies the tokens of apps' callers, and follows the keys of their issuers (contract 14.7).
+
+A token is verified once, then known by its hash until it ends.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final, Protocol
+
+from smartgw.base.errors import Reason
+from smartgw.proxy.auth.jwks import NO_KEYS, KeysRefused, parse_keys
+from smartgw.proxy.auth.jwt import (
+    Caller,
+    Issuer,
+    Refusal,
+    Role,
+    claimed,
+    consumer_of,
+    identity_of,
+    judge,
+    refused,
+)
+from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
+from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw_hosts.tasks import end
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.core import IssuerConfig
+
+FRESH_SECONDS: Final = 5.0
+"""Age at which the keys of an issuer are asked for again, with requests going on."""
+OLD_SECONDS: Final = 30.0
+"""Age at which requests wait for them: a key may have been withdrawn."""
+WAIT_SECONDS: Final = 3.0
+_MAX_KNOWN: Final = 16_384
+_UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
+
+Then = Callable[[Exchange, CallerRefusal | None], None]
+
+
+class IssuerSource(Protocol):
+    """Knows the keys of issuers. With several workers, it is in the control process."""
+
+    async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
+        """Return the JWK set of an issuer, None without any, and whether it is up to date.
+
+        If it has no key `kid`, it is read anew first, unless that was done lately.
+        """
+
+
+class _KnownIssuer:
+    """An issuer with its keys.
+
+    `content`: the JWK set. `asked_at`: when the last answer came. `asking`: another is on its way.
+    `waiting`: the key id and the callback of each request that waits for an answer.
+    """
+
+    __slots__ = ("asked_at", "asking", "content", "issuer", "waiting")
+
+    def __init__(self, issuer: Issuer) -> None:
+        self.issuer = issuer
+        self.content: bytes | None = None
+        self.asked_at = float("-inf")
+        self.asking = False
+        self.waiting: list[tuple[str | None, Callable[[bool], None]]] = []
+
+
+class _Verified:
+    """A good token. `consumer`: who it was for an app with these `terms`, which it mostly is."""
+
+    __slots__ = ("caller", "consumer", "credential", "optional", "terms")
+
+    def __init__(self, caller: Caller, credential: ValidCredential) -> None:
+        self.caller = caller
+        self.credential = credential
+        self.terms: AppTerms | None = None
+        self.optional = False
+        self.consumer: Consumer | CallerRefusal | None = None
+
+
+class AppTokens:
+    """The issuers, and the tokens that this process has verified."""
+
+    def __init__(self, handler: ExchangeHandler, source: IssuerSource) -> None:
+        self._handler = handler
+        self._source = source
+        self._issuers: dict[str, _KnownIssuer] = {}
+        self._verified: dict[bytes, _Verified] = {}
+        self._skew = 0.0
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def configure(self, issuers: "Sequence[IssuerConfig]", skew: float) -> None:
+        """Apply settings. Unchanged issuers keep their keys."""
+        before, self._issuers, self._skew = self._issuers, {}, skew
+        self._verified.clear()
+        for one in issuers:
+            roles = frozenset(map(Role, one.roles))
+            made = _KnownIssuer(Issuer(one.issuer, one.audience, roles, NO_KEYS, one.role_claim))
+            if one.issuer in before:
+                self._take(made, before[one.issuer].content)
+            self._issuers[one.issuer] = made
+
+    async def stop(self) -> None:
+        """Give up all questions."""
+        await end(*self._tasks)
+
+    def identify(
+        self, exchange: Exchange, credential: bytes, terms: AppTerms, then: Then, *, optional: bool
+    ) -> CallerRefusal | FilterAction | None:
+        """See `Authenticator.identify`."""
+        now = time.monotonic()
+        digest = _digest_of(credential)
+        verified = self._verified.get(digest)
+        if verified is not None:
+            issuer = self._issuers[verified.caller.issuer]
+            if now < issuer.asked_at + OLD_SECONDS:
+                self._refresh(issuer, now)
+                return self._settle(exchange, verified, terms, optional=optional)
+        return self._verify(exchange, credential.decode("ascii"), digest, terms, then, optional)
+
+    def _verify(
+        self,
+        exchange: Exchange,
+        token: str,
+        digest: bytes,
+        terms: AppTerms,
+        then: Then,
+        optional: bool,
+    ) -> CallerRefusal | FilterAction | None:
+        """Identify the caller by a token that is new, or whose issuer's keys are old."""
+        now = time.monotonic()
+        found = claimed(token)
+        known = None if isinstance(found, Refusal) else self._issuers.get(found.issuer)
+        if known is None or isinstance(found, Refusal):
+            # Judged all the same, so that how long it takes tells nothing.
+            return self._settle(exchange, self._judge(token, digest), terms, optional=optional)
+        has_key = known.issuer.keys.find(found.kid) is not None
+        if has_key and now < known.asked_at + OLD_SECONDS:
+            self._refresh(known, now)
+            return self._settle(exchange, self._judge(token, digest), terms, optional=optional)
+
+        def told(good: bool) -> None:
+            if exchange.stopped:
+                return
+            verdict = self._judge(token, digest)
+            refusal: CallerRefusal | None = _UNAVAILABLE
+            if good or verdict is not Refusal.UNKNOWN_KEY:
+                refusal = self._settle(exchange, verdict, terms, optional=optional)
+            self._handler.run(exchange, then, refusal)
+
+        known.waiting.append((found.kid, told))
+        self._ask(known)
+        return FilterAction.WAIT
+
+    def _settle(
+        self, exchange: Exchange, verdict: _Verified | Refusal, terms: AppTerms, *, optional: bool
+    ) -> CallerRefusal | None:
+        if isinstance(verdict, Refusal):
+            return refused(verdict)
+        if time.time() >= verdict.caller.ends:
+            return refused(Refusal.EXPIRED)
+        consumer = verdict.consumer
+        if consumer is None or verdict.terms is not terms or verdict.optional != optional:
+            consumer = consumer_of(verdict.caller, terms, optional=optional)
+            verdict.terms, verdict.optional, verdict.consumer = terms, optional, consumer
+        if isinstance(consumer, CallerRefusal):
+            if consumer.reason is Reason.NOT_ALLOWED:
+                # As with a valid key, the access log and usage reports name who was rejected.
+                exchange.consumer = identity_of(verdict.caller)
+            return consumer
+        exchange.consumer = consumer
+        exchange.credential = verdict.credential
+        return None
+
+    def _judge(self, token: str, digest: bytes) -> _Verified | Refusal:
+        issuers = {name: known.issuer for name, known in self._issuers.items()}
+        caller = judge(token, issuers, now=time.time(), skew=self._skew)
+        if isinstance(caller, Refusal):
+            return caller
+        if len(self._verified) >= _MAX_KNOWN:
+            self._verified.clear()
+        found = claimed(token)
+        assert not isinstance(found, Refusal)
+        signer = issuers[caller.issuer].keys.find(found.kid)
+        assert signer is not None
+        credential = ValidCredential(
+            caller.ends, issuer=caller.issuer, kid=found.kid, signer=signer.material
+        )
+        verified = self._verified[digest] = _Verified(caller, credential)
+        return verified
+
+    # ---- the keys of issuers ----
+
+    def is_trusted(self, credential: ValidCredential) -> bool:
+        """Return whether the key that signed a token is still one of a configured issuer.
+
+        This also refreshes the issuer's keys, because open streams may be the only traffic.
+        """
+        known = self._issuers.get(credential.issuer)
+        if known is None:
+            return False
+        self._refresh(known, time.monotonic())
+        key = known.issuer.keys.find(credential.kid)
+        return key is not None and key.material == credential.signer
+
+    def _refresh(self, issuer: _KnownIssuer, now: float) -> None:
+        if now >= issuer.asked_at + FRESH_SECONDS:
+            self._ask(issuer)
+
+    def _ask(self, issuer: _KnownIssuer) -> None:
+        """Query the keys of an issuer, unless a query is already running.
+
+        Anyone can send tokens with unknown key ids, and every answer contains the whole key set.
+        Waiting requests share one query so that they cannot flood the channel to a worker.
+        """
+        if issuer.asking:
+            return
+        issuer.asking = True
+        task = asyncio.get_running_loop().create_task(self._query(issuer), name="keys of an issuer")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _query(self, issuer: _KnownIssuer) -> None:
+        """Run one query, and resume the requests that its answer decides."""
+        name = issuer.issuer.name
+        covered = len(issuer.waiting)
+        keys = issuer.issuer.keys
+        kid = next((one for one, _ in issuer.waiting if one and keys.find(one) is None), None)
+        content: bytes | None = None
+        good = False
+        timed_out = False
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                content, good = await self._source.issuer_keys(name, kid)
+        except TimeoutError:
+            timed_out = True
+        finally:
+            issuer.asking = False
+        issuer.asked_at = time.monotonic()
+        # A reload may have replaced the issuer meanwhile, and requests verify with the new one.
+        current = self._issuers.get(name, issuer)
+        self._take(current, content)
+        keys = current.issuer.keys
+        # The source refetches only for a key that it lacks. If it had `kid`, it may not have tried.
+        conclusive = kid is None or keys.find(kid) is None
+        waiting = issuer.waiting
+        issuer.waiting = []
+        for position, (wanted, resume) in enumerate(waiting):
+            if timed_out or keys.find(wanted) is not None or (conclusive and position < covered):
+                resume(good)
+            else:
+                issuer.waiting.append((wanted, resume))
+        if issuer.waiting:
+            self._ask(issuer)
+
+    def _take(self, known: _KnownIssuer, content: bytes | None) -> None:
+        """Put keys into force. Without new ones, the last ones stay."""
+        if content is None or content == known.content:
+            return
+        try:
+            keys = parse_keys(content)
+        except KeysRefused:  # the process that has read them says why
+            return
+        old = known.issuer
+        known.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
+        known.content = content
+        self._verified.clear()
+
+
+@lru_cache(maxsize=512)
+def _digest_of(token: bytes) -> bytes:
+    """Return the hash of a token. Clients show the same one many times in a row."""
+    return sha256(token).digest()

@@ -1,0 +1,1 @@
+"""Rate limits and budgets, counted locally or in Redis."""

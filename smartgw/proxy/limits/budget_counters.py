@@ -1,0 +1,204 @@
+"""The Redis connection for the budgets of apps (contract 14.21).
+
+Rate limits give up on Redis within milliseconds, because a process can count them by itself.
+Budgets have no such fallback, so they use a connection of their own and wait longer. A charge that
+Redis applies after its call has been rejected is refunded.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from smartgw.base.telemetry.counters import StoreFault
+from smartgw.proxy.limits.redis_connection import StoreConnection
+from smartgw.proxy.limits.shared_counters import (
+    BROKEN,
+    GRACE,
+    Check,
+    QueuedChecks,
+    SharedCounters,
+    Then,
+    ignore_answer,
+    is_valid_answer,
+)
+
+if TYPE_CHECKING:
+    import asyncio
+
+TIMEOUT: Final = 1.0
+"""Seconds that a call waits for Redis."""
+_MAX_RETIRED: Final = 8
+"""Connections that have timed out and stay open for their late answer."""
+_PURGE_AFTER: Final = 256
+"""Expired charges that may stay in the queue until the next batch is sent."""
+
+
+@dataclass(slots=True)
+class _Charge:
+    """A charge that a call waits for. `then` is None once the call has its result."""
+
+    checks: Sequence[Check]
+    then: Then | None
+    context: object
+    tenant: str
+    deadline: float
+
+
+class BudgetCounters(SharedCounters):
+    """Shared counters that wait for a slow Redis. They connect on first use."""
+
+    _purpose = "budgets"
+
+    def __init__(self, limits: SharedCounters, timeout: float = TIMEOUT) -> None:
+        """Use the same Redis as `limits`, the counters of the rate limits."""
+        super().__init__(
+            limits._places,
+            limits._tag,
+            budget=timeout,
+            term=0.0,
+            counters=limits._counters,
+            tenant_keys=limits._tenant_keys,
+        )
+        self._connect_timeout = timeout
+        self._limits = limits
+        self._waiting: deque[_Charge] = deque()
+        self._expiry: asyncio.TimerHandle | None = None
+        self._expired = 0
+        self._retired: deque[StoreConnection] = deque()
+
+    async def stop(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        while self._retired:
+            self._retired.pop().close()
+        await super().stop()
+
+    def ask(self, checks: Sequence[Check], then: Then, context: object, tenant: str = "") -> bool:
+        """Make these charges together, or none. `then` is called once, within the timeout.
+
+        Returns:
+            False if Redis is down rather than slow, or too many checks wait.
+        """
+        breaker = self._limits.breaker
+        is_down = not breaker.closed and breaker.fault not in (None, StoreFault.LATE)
+        if self._connection is None and is_down:
+            return False
+        charge = _Charge(checks, then, context, tenant, self._loop.time() + self._budget)
+        if not self._enqueue(checks, self._charged, charge, tenant):
+            return False
+        if self._life is None:
+            self.start()
+        self._waiting.append(charge)
+        if self._expiry is None:
+            self._expiry = self._loop.call_at(charge.deadline, self._expire_soon)
+        return True
+
+    def correct(self, checks: Sequence[Check], tenant: str) -> None:
+        """Correct an earlier charge. During an outage, the correction waits in the queue."""
+        self._enqueue(checks, ignore_answer, None, tenant)
+
+    def _charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
+        if charge.then is not None:
+            self._resolve(charge, wait, results)
+        elif not wait:
+            refund = [
+                (key, limit, span, -units, self.now)
+                for key, limit, span, units, _ in charge.checks
+                if units
+            ]
+            if refund:
+                self.correct(refund, charge.tenant)
+        while self._waiting and self._waiting[0].then is None:
+            self._waiting.popleft()
+
+    def _resolve(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
+        then = charge.then
+        context = charge.context
+        assert then is not None
+        charge.then = None
+        charge.context = None
+        self._call(then, context, wait, results)
+
+    def _expire_soon(self) -> None:
+        # If this process was stalled, an answer that has arrived in the meantime is read first.
+        self._expiry = self._loop.call_later(GRACE, self._expire, self._loop.time())
+
+    def _expire(self, now: float) -> None:
+        waiting = self._waiting
+        while waiting and (waiting[0].then is None or waiting[0].deadline <= now):
+            charge = waiting.popleft()
+            if charge.then is not None:
+                self._expired += 1
+                self._resolve(charge, BROKEN, ())
+        if self._expired >= _PURGE_AFTER:
+            self._purge()
+        self._expiry = None
+        if waiting:
+            self._expiry = self._loop.call_at(waiting[0].deadline, self._expire_soon)
+
+    def _purge(self) -> None:
+        """Remove the charges of rejected calls from the queue."""
+        self._expired = 0
+        kept: list[QueuedChecks] = []
+        for queued in self._queue:
+            charge = queued[2]
+            if not isinstance(charge, _Charge) or charge.then is not None:
+                kept.append(queued)
+            elif charge.tenant:
+                self._queued.remove(charge.tenant, "")
+        self._queue = kept
+
+    def _flush(self) -> None:
+        if self._expired:
+            self._purge()
+        super()._flush()
+
+    def _deadline_of(self, batch: list[QueuedChecks]) -> float:
+        # Each charge has a deadline of its own. This one is for the connection.
+        return self._loop.time() + self._budget
+
+    def _fail(self, fault: StoreFault) -> None:
+        """Replace the connection. Checks that were not sent wait for the next connection."""
+        connection = self._connection
+        batch = self._under_way or []
+        self._connection = None
+        self._under_way = None
+        self._record(fault)
+        self.breaker.open(fault, self._loop.time())
+        self._lost.set()
+        if connection is not None:
+            connection.on_lost = None
+            if fault is StoreFault.LATE:
+                self._retire(connection, batch)
+                return
+            connection.close()
+        for _, then, context, _, _ in batch:
+            self._call(then, context, BROKEN, ())
+
+    def _retire(self, connection: StoreConnection, batch: list[QueuedChecks]) -> None:
+        """Keep listening, because Redis still runs a command whose connection has been closed."""
+
+        def answered(answer: Any) -> None:
+            self._retired.remove(connection)
+            connection.close()
+            if isinstance(answer, list) and is_valid_answer(batch, answer):
+                self._told(batch, answer)
+
+        connection.redirect(answered)
+        self._retired.append(connection)
+        if len(self._retired) > _MAX_RETIRED:
+            self._retired.popleft().close()
+
+    async def _try_out(self, connection: StoreConnection) -> None:
+        # A call is waiting for the first connection, and a trial would take two round trips.
+        if self.tried.is_set():
+            await super()._try_out(connection)
+
+    def _record(self, fault: StoreFault | None) -> None:
+        # Whether Redis is up is reported by the connection of the rate limits.
+        if fault is not None and self._limits.breaker.closed:
+            self._counters.store_faults[fault] += 1
+
+    def _look_at_clock(self, told: int) -> None:
+        """Do nothing, because a late answer would look like a clock that was set."""

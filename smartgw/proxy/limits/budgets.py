@@ -1,0 +1,279 @@
+"""Charges several windows, buckets and daily quotas together or not at all (contract 8.5, 14.11).
+
+This module does it in memory, `window.lua` in the store.
+"""
+
+import hashlib
+from collections import deque
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.base.table_quota import TableQuota
+from smartgw.proxy.limits.bucket import UnitBucket
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
+
+METERED: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
+"""Exact paths on the gateway's own hostnames that the API charges itself, by the number of
+questions."""
+MOST_QUOTAS: Final = 200_000
+"""Maximum number of one tenant's daily quotas in memory, 300 bytes each, and of its buckets, 400
+bytes each. Further callers of that tenant are refused."""
+_SWEPT: Final = 4
+"""Entries that are checked for expiry when a new one is requested and room is getting scarce."""
+DAY_SPAN: Final = 0
+BUCKET_SPAN: Final = -1
+"""What stands for the length of a window in the store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """One window, bucket or quota of a caller.
+
+    Attributes:
+        key: unique in the cluster. Its words are visible in the store, so it has no identities (see
+            `identity_key`). Only the second word may contain a space.
+        limit: maximum number of units.
+        window: length of the window in seconds, None for a day (UTC).
+        units: cost of this charge. 0 only reads the budget.
+        refills: it is a bucket, which refills in 60 s. `window` does not count then.
+        tenant: the tenant whose quota of counters it uses (see `Exchange.tenant`).
+    """
+
+    key: tuple[str, ...]
+    limit: int
+    window: float | None
+    units: int
+    refills: bool = False
+    tenant: str = ""
+
+    def costing(self, units: int) -> "Budget":
+        """Return the same budget for a charge of so many units."""
+        return Budget(self.key, self.limit, self.window, units, self.refills, self.tenant)
+
+    @property
+    def span(self) -> int:
+        """What the store takes for the length of the window, in microseconds."""
+        if self.refills:
+            return BUCKET_SPAN
+        return DAY_SPAN if self.window is None else Span.of(self.window).length
+
+
+@dataclass(frozen=True, slots=True)
+class Left:
+    """The rest of a budget, and the seconds until it rises, rounded up (contract 6.2)."""
+
+    limit: int
+    remaining: int
+    reset: int
+
+
+@dataclass(frozen=True, slots=True)
+class Charged:
+    """All budgets were charged. `left` has the same order."""
+
+    left: tuple[Left, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """No budget was charged.
+
+    Attributes:
+        left: the rest of each budget, in order.
+        which: indexes of the budgets that are exceeded.
+        wait: seconds until the charge is possible, rounded up; None: it never is.
+    """
+
+    left: tuple[Left, ...]
+    which: tuple[int, ...]
+    wait: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Unavailable:
+    """The store did not answer in time, and may have charged the budgets.
+
+    The response is 503 (contract 6.6).
+    """
+
+
+ChargeOutcome = Charged | Refused | Unavailable
+
+
+def identity_key(*parts: str) -> str:
+    """Return a word for a key that does not reveal the identity."""
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
+
+
+def outcome(budgets: Sequence[Budget], wait: int, results: Sequence[int]) -> Charged | Refused:
+    """Return the result of a charge.
+
+    Args:
+        wait: microseconds, 0 or NEVER.
+        results: for each budget, the used units and the microseconds until they change.
+    """
+    used = results[::2]
+    left = tuple(
+        Left(budget.limit, max(0, budget.limit - units), -(-reset // SECOND))
+        for budget, units, reset in zip(budgets, used, results[1::2], strict=True)
+    )
+    if wait == 0:
+        return Charged(left)
+    which = tuple(
+        place
+        for place, (budget, units) in enumerate(zip(budgets, used, strict=True))
+        if units + budget.units > budget.limit
+    )
+    return Refused(left, which, None if wait == NEVER else -(-wait // SECOND))
+
+
+class MemoryBudgets:
+    """The budgets of one process.
+
+    Times are microseconds: `now` is monotonic, `wall` is Unix time.
+    """
+
+    def __init__(self, table: Table) -> None:
+        """`table` holds the windows of one length. Other lengths get their own tables."""
+        self._tables = {table.span: table}
+        self._capacity = table.capacity
+        self._quotas: dict[Hashable, Quota] = {}
+        self._buckets: dict[Hashable, UnitBucket] = {}
+        self._quota_room = TableQuota(MOST_QUOTAS)
+        self._bucket_room = TableQuota(MOST_QUOTAS)
+        # The keys with their tenants, in the order in which they are checked for expiry.
+        self._quota_sweep: deque[tuple[Hashable, str]] = deque()
+        self._bucket_sweep: deque[tuple[Hashable, str]] = deque()
+
+    def charge(self, budgets: Sequence[Budget], now: int, wall: int) -> ChargeOutcome:
+        """Charge all of these budgets, or none. Their keys must differ."""
+        told = self.ask(budgets, now, wall)
+        return Unavailable() if told is None else outcome(budgets, *told)
+
+    def ask(
+        self, budgets: Sequence[Budget], now: int, wall: int
+    ) -> tuple[int, Sequence[int]] | None:
+        """Charge as `charge` does. Return what the store would, or None if there is no room."""
+        wait = 0
+        found: list[tuple[Window, Span] | Quota | UnitBucket] = []
+        for budget in budgets:
+            each = self._find(budget, now, wall)
+            if each is None:
+                return None
+            found.append(each)
+            if isinstance(each, Quota):
+                more = each.wait(wall, budget.units, budget.limit)
+            elif isinstance(each, UnitBucket):
+                more = each.wait(budget.units)
+            else:
+                more = each[0].wait(now, budget.units, budget.limit, each[1])
+            if more == NEVER or (wait != NEVER and more > wait):
+                wait = more
+        results: list[int] = []
+        for place, each in enumerate(found):
+            budget = budgets[place]
+            units = 0 if wait else budget.units
+            if isinstance(each, Quota):
+                each.used += units
+                results += (each.used, each.reset(wall))
+            elif isinstance(each, UnitBucket):
+                if units:
+                    self._take(budget, each)
+                results.append(each.used)
+                results.append(each.reset())
+            else:
+                window, span = each
+                if units:
+                    window.add(max(now, window.newest), units, span)
+                results += (window.used, window.reset(now, budget.limit, span))
+        return wait, results
+
+    def settle(self, budgets: Sequence[Budget], taken: int, now: int, wall: int) -> None:
+        """Correct an earlier charge of buckets and quotas.
+
+        `units` are what it costs more, or less if they are negative. What a day did not use goes
+        back on that day only. `taken` is the wall time of the charge.
+        """
+        for budget in budgets:
+            each = self._find(budget, now, wall)
+            if isinstance(each, UnitBucket):
+                self._take(budget, each)
+            elif isinstance(each, Quota) and (budget.units > 0 or each.day == taken // DAY):
+                each.used = max(0, each.used + budget.units)
+
+    def _take(self, budget: Budget, bucket: UnitBucket) -> None:
+        """Charge a bucket. One that was never charged takes no room."""
+        if not bucket.used:
+            if budget.key not in self._buckets:
+                self._bucket_room.add(budget.tenant)
+                self._bucket_sweep.append((budget.key, budget.tenant))
+            self._buckets[budget.key] = bucket
+        bucket.add(budget.units)
+
+    def _find(
+        self, budget: Budget, now: int, wall: int
+    ) -> tuple[Window, Span] | Quota | UnitBucket | None:
+        """Return the present state of a budget, or None if there is no room for another."""
+        if budget.refills:
+            return self._bucket(budget, now)
+        return self._quota(budget, wall) if budget.window is None else self._window(budget, now)
+
+    def _bucket(self, budget: Budget, now: int) -> UnitBucket | None:
+        bucket = self._buckets.get(budget.key)
+        if bucket is None:
+            if self._bucket_room.available(budget.tenant) < MOST_QUOTAS // 2:
+                self._sweep_buckets(now)
+            if not self._bucket_room.available(budget.tenant):
+                return None
+            bucket = UnitBucket()
+        bucket.settle(now, budget.limit)
+        return bucket
+
+    def _window(self, budget: Budget, now: int) -> tuple[Window, Span]:
+        assert budget.window is not None
+        span = Span.of(budget.window)
+        table = self._tables.get(span)
+        if table is None:
+            table = self._tables[span] = Table(span, self._capacity)
+        window = table.find(budget.key, now)
+        window.settle(now, span)
+        return window, span
+
+    def _quota(self, budget: Budget, wall: int) -> Quota | None:
+        """Return the current quota of a budget, or None if there is no room for another."""
+        quota = self._quotas.get(budget.key)
+        if quota is None:
+            if self._quota_room.available(budget.tenant) < MOST_QUOTAS // 2:
+                self._sweep_quotas(wall // DAY)
+            if not self._quota_room.available(budget.tenant):
+                return None
+            quota = self._quotas[budget.key] = Quota()
+            self._quota_room.add(budget.tenant)
+            self._quota_sweep.append((budget.key, budget.tenant))
+        quota.settle(wall)
+        return quota
+
+    def _sweep_buckets(self, now: int) -> None:
+        sweep = self._bucket_sweep
+        for _ in range(min(_SWEPT, len(sweep))):
+            key, tenant = sweep[0]
+            if self._buckets[key].is_full(now):
+                sweep.popleft()
+                del self._buckets[key]
+                self._bucket_room.remove(tenant)
+            else:
+                sweep.rotate(-1)
+
+    def _sweep_quotas(self, day: int) -> None:
+        sweep = self._quota_sweep
+        for _ in range(min(_SWEPT, len(sweep))):
+            key, tenant = sweep[0]
+            if self._quotas[key].day < day:
+                sweep.popleft()
+                del self._quotas[key]
+                self._quota_room.remove(tenant)
+            else:
+                sweep.rotate(-1)

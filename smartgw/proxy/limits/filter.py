@@ -1,0 +1,431 @@
+"""The `limit` filter: charges each request to its caller's window, and reports what remains.
+
+A window belongs to an app, to unknown hostnames, or to the gateway's own hostnames (contract 6.1,
+6.2, 6.4). If the shared counters fail, this process counts alone (6.6).
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Hashable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.client_key import caller_of
+from smartgw.base.errors import ANSWERS, Reason, counted
+from smartgw.proxy.limits.budget_counters import BudgetCounters
+from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.shared_counters import BROKEN, Check, SharedCounters
+from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.routing.snapshot import VirtualHost
+from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.headers import first_value
+from smartgw.transport.limit_headers import LimitFields, LimitPolicy
+
+if TYPE_CHECKING:
+    from smartgw.base.settings.load import Settings
+
+# Only to be spared work, so each is emptied when it is full.
+_MOST_CALLERS: Final = 16_384
+_MOST_REFUSED: Final = 16_384
+_MOST_POLICIES: Final = 1_024
+_TIDY_SECONDS: Final = 1.0
+_ns: Final = time.monotonic_ns
+
+UNLIMITED = frozenset(
+    (
+        Reason.NOT_READY,
+        Reason.NO_UPSTREAM,
+        *(reason for reason, answer in ANSWERS.items() if answer.close),
+    )
+)
+"""Reasons that are reported even over the limit. A malformed request gets its error (6.2). A
+hostname that is not known yet must not look like an unknown one (11.2)."""
+
+
+class Kind:
+    """A kind of window: its name in fields and metrics, and its description for people."""
+
+    __slots__ = ("name", "of_what")
+
+    def __init__(self, name: str, of_what: str) -> None:
+        self.name = name
+        self.of_what = of_what
+
+
+APP: Final = Kind("app", "this app")
+UNKNOWN: Final = Kind("unknown", "hostnames that no app has")
+OWN: Final = Kind("gateway", "the gateway's own hostnames")
+# The same window, for what the API charges itself (8.5).
+LATER: Final = Kind(OWN.name, OWN.of_what)
+# Credentials whose address has used up its window are looked at all the same, so many.
+SIGNED: Final = Kind("signed", "credentials of an address")
+
+
+class CallerWindow:
+    """The window that a request is charged to: one caller's, of one kind."""
+
+    __slots__ = ("caller", "key", "kind", "limit", "tenant")
+
+    def __init__(self, kind: Kind, app_id: str, caller: str, limit: int, tenant: str = "") -> None:
+        self.kind = kind
+        self.tenant = tenant
+        self.caller = caller
+        self.key = (kind.name, app_id, caller)
+        self.limit = limit
+
+
+class Limits:
+    """Applies the rate limits. With shared counters, requests wait for the store.
+
+    Attributes:
+        store: the shared counters, or None if this process counts alone.
+        meter: charges several budgets together.
+    """
+
+    def __init__(self, settings: "Settings", handler: ExchangeHandler) -> None:
+        """`handler` resumes the requests that waited for the store."""
+        rates = settings.rates
+        self.store: SharedCounters | None = None
+        self._handler = handler
+        self._span = Span.of(rates.window)
+        self._seconds = math.ceil(rates.window)
+        counters = self._counters = handler.counters
+        self._tables = TenantTables(rates.callers)
+        # For the gateway's own windows, and for apps without a tenant.
+        self._table = self._tables.table("", self._span)
+        self.meter = Meter(self._table, counters)
+        self._callers: dict[str, str] = {}
+        self._policies: dict[tuple[str, int], LimitPolicy] = {}
+        self._refused: dict[Hashable, tuple[int, int, int]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._unknown = self._own = self._app = self._proofs = 0
+
+    def configure(self, settings: "Settings") -> None:
+        """Apply other limits. Existing counts stay."""
+        rates = settings.rates
+        self._app, self._unknown, self._own = rates.requests, rates.unknown, rates.own
+        self._proofs = rates.services
+
+    def start(self, store: SharedCounters | None) -> None:
+        """Start to use `store`, if there is one, and to remove the windows of inactive callers."""
+        self.store = self.meter.store = store
+        if store is not None:
+            store.start()
+            self.meter.app_store = BudgetCounters(store)
+        self._tidy()
+
+    async def store_tried(self) -> None:
+        """Wait until the first attempt to connect to the store has ended, for at most a second."""
+        if self.store is not None:
+            await self.store.tried.wait()
+
+    async def stop(self) -> None:
+        """Disconnect from the store."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.store is not None:
+            await self.store.stop()
+        if self.meter.app_store is not None:
+            await self.meter.app_store.stop()
+
+    def _tidy(self) -> None:
+        self._tables.tidy(_ns() // 1000)
+        self._counters.limit_callers = len(self._tables)
+        self._counters.limit_squeezed = self._tables.squeezed
+        self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
+
+    # ---- what the filters call ----
+
+    def charge(self, exchange: Exchange, units: int = 1) -> Reason | FilterAction | None:
+        """Charge a request to its window.
+
+        With 0 `units` the request is free, but its response still reports what remains. Returns
+        None to continue, RATE_LIMITED, or WAIT: then `ExchangeHandler.resume` follows later.
+        """
+        place = self._place(exchange.vhost, exchange.client)
+        now = _ns() // 1000
+        if self.store is None:
+            return self._alone(exchange, place, units, now)
+        return self._ask(self.store, exchange, place, units, now)
+
+    def foresee(self, exchange: Exchange) -> Reason | FilterAction | None:
+        """Check the limit without charging it, because the API charges these requests itself.
+
+        Refuse a request if nothing remains, so that a flood does not reach the API. Returns as
+        `charge` does.
+        """
+        own = self._place(exchange.vhost, exchange.client)
+        place = CallerWindow(LATER, "", own.caller, own.limit)
+        now = _ns() // 1000
+        if self.store is None:
+            return self._alone(exchange, place, 0, now)
+        return self._ask(self.store, exchange, place, 0, now)
+
+    def note(self, exchange: Exchange) -> None:
+        """Charge a request that gets the same response whether or not it is over the limit
+        (6.2).
+        """
+        place = self._place(exchange.vhost, exchange.client)
+        now = _ns() // 1000
+        self._table_of(place).find(place.key, now).charge(now, 1, place.limit, self._span)
+        exchange.limits = self._known(place, now)
+        if self.store is not None:
+            self.store.ask((self._check(place, 1),), _nobody, None, exchange.tenant)
+
+    def fields(self, exchange: Exchange) -> LimitFields:
+        """Return the rate limit fields of a request that was not charged, from the local counts
+        (6.2).
+        """
+        return self._known(self._place(exchange.vhost, exchange.client), _ns() // 1000)
+
+    def of_stranger(self, client: str) -> LimitFields:
+        """Return the rate limit fields for a client that has not sent a request."""
+        return self._known(self._place(None, client), _ns() // 1000)
+
+    def api_answered(self, exchange: Exchange, caller: bytes | None) -> Reason | None:
+        """Check a response of the gateway's own API.
+
+        `caller` is the kind of caller that the API reports.
+
+        A service has its own window at the API (6.2), so the unit charged to its address is
+        refunded. Other callers are refused if their window was full: credentials alone do not lift
+        the limit.
+        """
+        if caller == b"service":
+            if exchange.charged:
+                self._refund(exchange)
+        elif exchange.wait:
+            self._counters.limited[OWN.name] += 1
+            return Reason.RATE_LIMITED
+        if caller is not None:
+            # It tells the numbers of the windows that it has charged itself.
+            exchange.limits = None
+        return None
+
+    def _refund(self, exchange: Exchange) -> None:
+        place = self._place(exchange.vhost, exchange.client)
+        if self.store is None:
+            now = _ns() // 1000
+            window = self._table_of(place).find(place.key, now)
+            window.settle(now, self._span)
+            window.refund(exchange.charged, 1, self._span)
+        else:
+            self.store.ask((self._check(place, -1, exchange.charged),), _nobody, None)
+
+    def look(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
+        """Return a caller's limit, its used units, and the seconds until these change.
+
+        Charge nothing.
+        """
+        place = self._place(vhost, client)
+        window = self._table_of(place).known(place.key)
+        if window is None:
+            return place.limit, 0, 0.0
+        now = _ns() // 1000
+        window.settle(now, self._span)
+        return place.limit, window.used, window.reset(now, place.limit, self._span) / SECOND
+
+    def detail(self, vhost: VirtualHost | None, client: str, wait: int) -> str:
+        """Return the text of a 429 response. The next request is allowed in `wait` seconds."""
+        return self._told_of(self._place(vhost, client), wait)
+
+    def _told_of(self, place: CallerWindow, wait: int) -> str:
+        return (
+            f"the limit of {place.kind.of_what} is {counted(place.limit, 'request')} in "
+            f"{self._seconds} s; the next one fits in {wait} s"
+        )
+
+    # ---- this process alone ----
+
+    def _alone(
+        self, exchange: Exchange, place: CallerWindow, units: int, now: int
+    ) -> Reason | None:
+        window = self._table_of(place).find(place.key, now)
+        limit = place.limit
+        wait = window.charge(now, units, limit, self._span)
+        if place.kind is LATER:
+            wait = window.wait(now, 1, limit, self._span)
+        if wait:
+            reset = window.reset(now, limit, self._span)
+            return self._over(exchange, place, window.used, wait, reset)
+        used = window.used
+        exchange.limits = self._fields(place, used, window.due - now if used else 0)
+        if self.store is None and place.kind is not LATER:
+            exchange.charged = now
+        return None
+
+    def _known(self, place: CallerWindow, now: int) -> LimitFields:
+        window = self._table_of(place).known(place.key)
+        if window is None:
+            return self._fields(place, 0, 0)
+        window.settle(now, self._span)
+        return self._fields(place, window.used, window.reset(now, place.limit, self._span))
+
+    def _over(
+        self, exchange: Exchange, place: CallerWindow, used: int, wait: int, reset: int
+    ) -> Reason | None:
+        """Refuse a request that is allowed in `wait` microseconds.
+
+        A negative `wait`: the limit is 0.
+
+        A request with credentials continues, because a service may have sent it: see
+        `api_answered`.
+        """
+        if wait < 0:
+            wait = self._span.length
+        exchange.limits = self._fields(place, used, reset)
+        exchange.wait = -(-wait // SECOND)
+        exchange.detail = self._told_of(place, exchange.wait)
+        if place.kind is OWN and self._has_credentials(exchange):
+            return None
+        if place.kind is LATER and self._has_credentials(exchange):
+            # The API refuses it for all that is used up, not for the address alone.
+            exchange.wait = 0
+            return None
+        self._counters.limited[place.kind.name] += 1
+        return Reason.RATE_LIMITED
+
+    def _has_credentials(self, exchange: Exchange) -> bool:
+        """Return whether a request has credentials that may be verified.
+
+        Each check costs a signature.
+        """
+        if first_value(exchange.request.lines, b"authorization") is None:
+            return False
+        caller = self._place(exchange.vhost, exchange.client).caller
+        now = _ns() // 1000
+        window = self._table.find((SIGNED.name, "", caller), now)
+        return window.charge(now, 1, self._proofs, self._span) == 0
+
+    # ---- the cluster's count ----
+
+    def _ask(
+        self, store: SharedCounters, exchange: Exchange, place: CallerWindow, units: int, now: int
+    ) -> Reason | FilterAction | None:
+        if units:
+            full = self._known_full(store, place, units, now)
+            if full is not None:
+                return self._over(exchange, place, *full)
+        check = self._check(place, units)
+        if store.ask((check,), self._told, (exchange, place, units), exchange.tenant):
+            return FilterAction.WAIT
+        self._counters.limit_alone += 1
+        return self._alone(exchange, place, units, now)
+
+    def _known_full(
+        self, store: SharedCounters, place: CallerWindow, units: int, now: int
+    ) -> tuple[int, int, int] | None:
+        """Return used units, wait and reset of a window that is known to be full, else None.
+
+        So a flood of refused requests does not reach the store.
+        """
+        known = self._refused.get(place.key)
+        if known is not None:
+            used, until, limit = known
+            # Nothing leaves a full window before the time that was told, nothing enters it.
+            if now < until and limit == place.limit:
+                return used, until - now, until - now
+            del self._refused[place.key]
+        if now < store.breaker.doubted_until * SECOND:
+            # The store does not know what was admitted while it was away; this process does.
+            # An overflow window also counts other callers, so it proves nothing.
+            window = self._table_of(place).exclusive(place.key)
+            if window is None:
+                return None
+            window.settle(now, self._span)
+            wait = window.wait(now, units, place.limit, self._span)
+            if wait:
+                return window.used, wait, window.reset(now, place.limit, self._span)
+        return None
+
+    def _told(
+        self, asked: tuple[Exchange, CallerWindow, int], wait: int, results: Sequence[int]
+    ) -> None:
+        """Handle the store's answer, or its absence."""
+        try:
+            self._go_on(asked[0], asked[1], asked[2], wait, results)
+        except Exception as error:
+            self._handler.crashed(asked[0], error)
+
+    def _go_on(
+        self, exchange: Exchange, place: CallerWindow, units: int, wait: int, results: Sequence[int]
+    ) -> None:
+        store = self.store
+        assert store is not None
+        now = _ns() // 1000
+        reason: Reason | None = None
+        if wait == BROKEN:
+            self._counters.limit_alone += 1
+            reason = self._alone(exchange, place, units, now)
+        elif wait:
+            used, reset = results
+            # Units of our own hostnames' windows may be given back before the time that is told.
+            if wait > 0 and place.kind is not OWN:
+                if len(self._refused) >= _MOST_REFUSED:
+                    self._refused.clear()
+                self._refused[place.key] = (used, now + wait, place.limit)
+            reason = self._over(exchange, place, used, wait, reset)
+        else:
+            used, reset = results
+            if units:
+                # Counted here too, so that there is something to go by when the store is away.
+                self._table_of(place).find(place.key, now).charge(
+                    now, units, place.limit, self._span
+                )
+            exchange.limits = self._fields(place, used, reset)
+            exchange.charged = store.now
+            if place.kind is LATER:
+                exchange.charged = 0
+                if used >= place.limit:
+                    reason = self._over(exchange, place, used, reset, reset)
+        if not exchange.stopped:
+            self._handler.resume(exchange, reason)
+
+    def _check(self, place: CallerWindow, units: int, taken: int = 0) -> Check:
+        assert self.store is not None
+        # A space is in no caller and no kind, so no app can be named into another's window.
+        name = " ".join(place.key)
+        return f"{self.store.prefix}{name}", place.limit, self._span.length, units, taken
+
+    # ---- names and numbers ----
+
+    def _place(self, vhost: VirtualHost | None, client: str) -> CallerWindow:
+        caller = client if ":" not in client else self._caller(client)
+        if vhost is None:
+            return CallerWindow(UNKNOWN, "", caller, self._unknown)
+        if not vhost.app_id:
+            return CallerWindow(OWN, "", caller, self._own)
+        limit = vhost.policy.limit
+        if limit is None:
+            limit = self._app
+        return CallerWindow(APP, vhost.app_id, caller, limit, vhost.tenant)
+
+    def _table_of(self, place: CallerWindow) -> Table:
+        return self._tables.table(place.tenant, self._span) if place.tenant else self._table
+
+    def _caller(self, client: str) -> str:
+        caller = self._callers.get(client)
+        if caller is None:
+            if len(self._callers) >= _MOST_CALLERS:
+                self._callers.clear()
+            caller = self._callers[client] = caller_of(client)
+        return caller
+
+    def _fields(self, place: CallerWindow, used: int, reset: int) -> LimitFields:
+        """Return the rate limit fields. `reset`: microseconds until Remaining rises."""
+        key = place.kind.name, place.limit
+        policy = self._policies.get(key)
+        if policy is None:
+            if len(self._policies) >= _MOST_POLICIES:
+                self._policies.clear()
+            policy = self._policies[key] = LimitPolicy(*key, self._seconds)
+        seconds = -(-reset // SECOND)
+        # The store's word is not taken for more than a window can be.
+        if not 0 <= seconds <= self._seconds:
+            seconds = self._seconds
+        return LimitFields(policy, used, seconds)
+
+
+def _nobody(asked: object, wait: int, results: Sequence[int]) -> None:
+    """Ignore the store's answer."""

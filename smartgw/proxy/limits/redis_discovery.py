@@ -1,0 +1,192 @@
+"""Finds the server that holds the rate limits, and connects to it.
+
+This is a single server, the primary that Sentinels report, or the member of a Redis Cluster with
+the right slot.
+"""
+
+import asyncio
+import socket
+import ssl
+from dataclasses import dataclass, field
+from typing import Literal
+
+from smartgw.base.os.exhaustion import exhausted
+from smartgw.base.telemetry.counters import StoreFault
+from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError
+from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.resolver import CachingResolver
+
+
+@dataclass(frozen=True, slots=True)
+class StoreAddress:
+    """The address of a server: `host` and `port`, or `path` of a Unix socket."""
+
+    host: str = ""
+    port: int = 0
+    path: str = ""
+
+    def __str__(self) -> str:
+        if self.path:
+            return self.path
+        return authority_of(self.host, self.port)
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Places:
+    """The settings of the store.
+
+    Attributes:
+        kind: what the addresses are: a server, Sentinels, or members of a Redis Cluster.
+        primary: the primary's name at the Sentinels.
+        username, password: None without authentication. They are never logged.
+        tls: None for plain connections.
+        database: number of the database of a server or a primary.
+        resolver: resolves the names of servers, including those that other servers report.
+    """
+
+    kind: Literal["server", "sentinel", "cluster"]
+    addresses: tuple[StoreAddress, ...]
+    primary: str = ""
+    username: str | None = None
+    password: str | None = None
+    tls: ssl.SSLContext | None = None
+    database: int = 0
+    resolver: CachingResolver = field(default_factory=CachingResolver, compare=False)
+
+
+async def connect(places: Places, tag: str) -> StoreConnection:
+    """Return a connection to the server with the keys of this hash tag.
+
+    Raises:
+        StoreError: no server can be used.
+    """
+    if places.kind == "server":
+        return await _sign_in(places, places.addresses[0], places.database)
+    if places.kind == "sentinel":
+        connection = await _sign_in(places, await _primary(places), places.database)
+        role = await connection.call("ROLE")
+        if not isinstance(role, list) or role[:1] != [b"master"]:
+            # A Sentinel may name the old one for some seconds.
+            connection.close()
+            raise StoreError(StoreFault.READONLY, "the server that the Sentinels name is a replica")
+        return connection
+    return await _sign_in(places, await _member(places, slot_of(tag)), 0)
+
+
+def slot_of(tag: str) -> int:
+    """Return the slot of a hash tag in a Redis Cluster."""
+    # Takes a tenth of a second to import, and only a Redis Cluster has slots.
+    from redis.crc import key_slot
+
+    slot: int = key_slot(tag.encode())
+    return slot
+
+
+async def _primary(places: Places) -> StoreAddress:
+    error = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
+    for address in places.addresses:
+        try:
+            sentinel = await _open(places, address)
+            try:
+                found = await _asked(sentinel, places)
+            finally:
+                sentinel.close()
+        except StoreError as failed:
+            error = failed
+            continue
+        if isinstance(found, list) and len(found) == 2:
+            return _address(found, address)
+    raise error
+
+
+async def _asked(sentinel: StoreConnection, places: Places) -> object:
+    """Ask a Sentinel for the primary, first without a password, because many Sentinels have
+    none.
+    """
+    words = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", places.primary)
+    try:
+        return await sentinel.call(*words)
+    except StoreError as error:
+        if error.fault is not StoreFault.AUTH:
+            raise
+    await _authenticate(sentinel, places)
+    return await sentinel.call(*words)
+
+
+async def _member(places: Places, slot: int) -> StoreAddress:
+    error = StoreError(StoreFault.REFUSED, "no member of the Redis Cluster answers")
+    for address in places.addresses:
+        try:
+            member = await _sign_in(places, address, 0)
+            try:
+                slots = await member.call("CLUSTER", "SLOTS")
+            finally:
+                member.close()
+        except StoreError as failed:
+            error = failed
+            continue
+        for part in slots if isinstance(slots, list) else ():
+            if _holds(part, slot):
+                return _address(part[2], address)
+        error = StoreError(StoreFault.MOVED, "no member of the Redis Cluster has our slot")
+    raise error
+
+
+def _holds(part: object, slot: int) -> bool:
+    """Return whether an element of the CLUSTER SLOTS answer includes this slot."""
+    match part:
+        case [int() as first, int() as last, [*_], *_]:
+            return first <= slot <= last
+    return False
+
+
+def _address(told: list[object], asked: StoreAddress) -> StoreAddress:
+    """Return the address that a server reports.
+
+    An empty name stands for the server that was asked.
+    """
+    match told:
+        case [bytes() as host, (bytes() | int()) as port, *_] if len(host) < 256:
+            try:
+                return StoreAddress(host.decode("ascii") or asked.host, int(port))
+            except ValueError:
+                pass
+    raise StoreError(StoreFault.ANSWER, f"{asked}: tells an address that is none")
+
+
+async def _sign_in(places: Places, address: StoreAddress, database: int) -> StoreConnection:
+    connection = await _open(places, address)
+    try:
+        if places.password is not None:
+            await _authenticate(connection, places)
+        if database:
+            await connection.call("SELECT", database)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+async def _authenticate(connection: StoreConnection, places: Places) -> None:
+    user = () if places.username is None else (places.username,)
+    await connection.call("AUTH", *user, places.password or "")
+
+
+async def _open(places: Places, address: StoreAddress) -> StoreConnection:
+    loop = asyncio.get_running_loop()
+    try:
+        if address.path:
+            _, connection = await loop.create_unix_connection(StoreConnection, address.path)
+        else:
+            _, connection = await places.resolver.connect(
+                StoreConnection, address.host, address.port, places.tls
+            )
+    except ssl.SSLError as error:
+        raise StoreError(StoreFault.TLS, f"{address}: {error.reason or error}") from None
+    except socket.gaierror as error:
+        raise StoreError(StoreFault.NAME, f"{address}: {error.strerror}") from None
+    except OSError as error:
+        if text := exhausted(error):
+            raise StoreError(StoreFault.NOT_TRIED, f"{address}: {text}") from None
+        raise StoreError(StoreFault.REFUSED, f"{address}: {error.strerror or error}") from None
+    return connection

@@ -1,0 +1,203 @@
+"""The sliding windows of one process, in bounded memory (contract 6.7).
+
+A window stays until nothing in it counts. When a tenant has used its quota of windows, its new
+callers share overflow windows by the hash of their key. Tenants never share a window.
+"""
+
+from collections import deque
+from collections.abc import Hashable
+from typing import Final
+
+from smartgw.base.table_quota import TableQuota
+from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.window import Window
+
+SHARED: Final = 16_384
+"""Maximum number of overflow windows in a table. A flood of millions of callers puts some hundred
+into each, which a limit of 600 has room for."""
+_TIDIED: Final = 5_000
+"""Windows that one call of `tidy` frees at most: a millisecond."""
+_TIDIED_TABLES: Final = 1_000
+"""Tables that one call of `TenantTables.tidy` visits at most."""
+
+
+class Table:
+    """The windows of one tenant and one length, by key.
+
+    Windows are removed together after a period in which their keys were not used. The period is at
+    least as long as a window, so they are empty.
+
+    Attributes:
+        span: length of the windows.
+        tenant: the tenant whose quota the windows count against.
+        squeezed: how often a new caller got a shared window.
+    """
+
+    __slots__ = (
+        "_before",
+        "_going",
+        "_overflow_quota",
+        "_overflowed_at",
+        "_quota",
+        "_shared",
+        "_since",
+        "_slots",
+        "_young",
+        "span",
+        "squeezed",
+        "tenant",
+    )
+
+    def __init__(
+        self, span: Span, capacity: int, tenant: str = "", group: "TenantTables | None" = None
+    ) -> None:
+        """`capacity`: maximum number of windows. In a `group`, its quotas apply instead."""
+        self.span = span
+        self.tenant = tenant
+        self.squeezed = 0
+        self._quota: TableQuota = TableQuota(capacity) if group is None else group.quota
+        self._overflow_quota: TableQuota = (
+            TableQuota(SHARED) if group is None else group.overflow_quota
+        )
+        self._young: dict[Hashable, Window] = {}
+        self._before: dict[Hashable, Window] = {}
+        self._going: dict[Hashable, Window] = {}
+        self._shared: dict[int, Window] = {}
+        # The number of overflow windows is fixed while any is in use, so that keys keep theirs.
+        self._slots = 0
+        self._overflowed_at = 0
+        self._since = 0
+
+    @property
+    def capacity(self) -> int:
+        """The maximum number of windows, without overflow windows."""
+        return self._quota.capacity
+
+    def __len__(self) -> int:
+        """The number of windows in memory, including empty ones."""
+        return len(self._young) + len(self._before) + len(self._going) + len(self._shared)
+
+    def find(self, key: Hashable, now: int) -> Window:
+        """Return the window of a key, which may be new. Call `Window.settle` before you read it."""
+        window = self._young.get(key)
+        return self._elsewhere(key, now) if window is None else window
+
+    def known(self, key: Hashable) -> Window | None:
+        """Return the window of a key, or None. Call `Window.settle` before you read it."""
+        window = self.exclusive(key)
+        if window is None and self._slots:
+            return self._shared.get(hash(key) % self._slots)
+        return window
+
+    def exclusive(self, key: Hashable) -> Window | None:
+        """Return the window of a key like `known`, but never an overflow window."""
+        return self._young.get(key) or self._before.get(key)
+
+    def _elsewhere(self, key: Hashable, now: int) -> Window:
+        """Return the window of a key that was not used in this period."""
+        if now - self._since >= self.span.length:
+            self._turn(now)
+        window = self._before.pop(key, None)
+        if window is None:
+            self._free(2)
+            if self._must_overflow(key, now):
+                return self._overflow(key, now)
+            self._quota.add(self.tenant)
+            window = Window()
+        self._young[key] = window
+        return window
+
+    def _must_overflow(self, key: Hashable, now: int) -> bool:
+        shared = self._shared.get(hash(key) % self._slots) if self._slots else None
+        if shared is not None:
+            shared.settle(now, self.span)
+            if shared.used:
+                # This key may have used it, so it gets no window of its own until it is empty.
+                return True
+        return not self._quota.available(self.tenant)
+
+    def _overflow(self, key: Hashable, now: int) -> Window:
+        self.squeezed += 1
+        self._overflowed_at = now
+        if not self._slots:
+            self._slots = max(1, min(SHARED, self._overflow_quota.available(self.tenant)))
+            self._overflow_quota.add(self.tenant, self._slots)
+        slot = hash(key) % self._slots
+        window = self._shared.get(slot)
+        if window is None:
+            window = self._shared[slot] = Window()
+        return window
+
+    def _turn(self, now: int) -> None:
+        self._since = now
+        # Nobody tidied, if there are any left: rather now than never.
+        self._quota.remove(self.tenant, len(self._going))
+        self._going, self._before, self._young = self._before, self._young, {}
+        if self._slots and now - self._overflowed_at >= self.span.length + self.span.cell:
+            self._overflow_quota.remove(self.tenant, self._slots)
+            self._shared.clear()
+            self._slots = 0
+
+    def tidy(self, now: int, limit: int = _TIDIED) -> int:
+        """Free up to `limit` unused windows, and return how many. Call it about once a second."""
+        if now - self._since >= self.span.length:
+            self._turn(now)
+        return self._free(limit)
+
+    def _free(self, limit: int) -> int:
+        going = self._going
+        count = min(limit, len(going))
+        if count:
+            for _ in range(count):
+                going.popitem()
+            self._quota.remove(self.tenant, count)
+        return count
+
+
+class TenantTables:
+    """A table for each tenant and window length. All tables of a tenant share its quota.
+
+    Attributes:
+        quota: counts the windows that belong to one key.
+        overflow_quota: counts the overflow windows.
+    """
+
+    def __init__(self, capacity: int) -> None:
+        """`capacity`: maximum number of windows of one tenant."""
+        self.quota = TableQuota(capacity)
+        self.overflow_quota = TableQuota(4 * SHARED)
+        self._tables: dict[tuple[str, int], Table] = {}
+        self._rotation: deque[Table] = deque()
+        self._squeezed_in_removed = 0
+
+    def __len__(self) -> int:
+        """The number of windows in memory."""
+        return sum([len(table) for table in self._rotation])
+
+    @property
+    def squeezed(self) -> int:
+        """How often a new caller got an overflow window."""
+        return self._squeezed_in_removed + sum([table.squeezed for table in self._rotation])
+
+    def table(self, tenant: str, span: Span) -> Table:
+        """Return a table. Only those of the empty tenant may be kept across calls of `tidy`."""
+        table = self._tables.get((tenant, span.length))
+        if table is None:
+            table = Table(span, self.quota.capacity, tenant, self)
+            self._tables[tenant, span.length] = table
+            self._rotation.append(table)
+        return table
+
+    def tidy(self, now: int) -> None:
+        """Free some unused windows and empty tables. Call it about once a second."""
+        budget = _TIDIED
+        for _ in range(min(_TIDIED_TABLES, len(self._rotation))):
+            table = self._rotation.popleft()
+            budget -= table.tidy(now, budget)
+            if len(table) or not table.tenant:
+                self._rotation.append(table)
+            else:
+                self._squeezed_in_removed += table.squeezed
+                del self._tables[table.tenant, table.span.length]
+            if not budget:
+                return

@@ -1,0 +1,213 @@
+"""An exact sliding window for one key (contract 6.1).
+
+It never admits a request too early. `window.lua` does the same in the store. Times are whole
+microseconds.
+"""
+
+from typing import Final
+
+from smartgw.proxy.limits.span import SECOND, Span
+
+DAY: Final = 86_400 * SECOND
+NEVER: Final = -1
+"""The wait for more than a window can ever hold."""
+
+_MOST: Final = 255
+
+
+class Window:
+    """The used units of one key.
+
+    `charge` does everything. The other methods are its steps, for charges to several windows. They
+    need a window that `settle` has updated.
+
+    The newest timestamp is exact. Older ones take three bytes for each cell: the distance from the
+    previous cell, the position in the cell, and up to 255 units. So a key with 600 units in 60 s
+    takes at most 1.3 KiB, and a unit counts at most 250 ms too long.
+
+    Attributes:
+        used: units that count now.
+        due: when the oldest timestamp leaves the window.
+        newest: the newest timestamp, with `count` units. `end` is the end of its cell.
+        gap: number of cells between the last packed timestamp and the newest.
+    """
+
+    __slots__ = ("count", "due", "end", "gap", "newest", "packed", "used")
+
+    def __init__(self) -> None:
+        self.used = 0
+        self.due = 0
+        self.newest = 0
+        self.count = 0
+        self.end = 0
+        self.gap = 0
+        self.packed = b""
+
+    def charge(self, now: int, units: int, limit: int, span: Span) -> int:
+        """Charge units if they fit. Return 0, the time until they fit, or NEVER."""
+        at = now if self.newest <= now < self.due else self.settle(now, span)
+        if self.used + units > limit:
+            return self.wait(now, units, limit, span)
+        self.add(at, units, span)
+        return 0
+
+    def settle(self, now: int, span: Span) -> int:
+        """Remove expired units. Return the timestamp for a charge at this time.
+
+        If the clock was set back, the timestamps move with it. So units expire neither early nor
+        late.
+        """
+        if now < self.newest:
+            back = (self.newest - now) // span.cell * span.cell
+            self.newest -= back
+            self.due -= back
+            self.end -= back
+            now = self.newest
+        if now < self.due:
+            return now
+        edge = now - span.length
+        packed = self.packed
+        if self.newest <= edge or not self.used:
+            self.used = self.count = 0
+            self.packed = b""
+            return now
+        # The newest still counts, so what is due is packed.
+        stamp = self.due - span.length
+        cell = stamp - packed[1] * span.place
+        start = 0
+        while stamp <= edge:
+            self.used -= packed[start + 2]
+            start += 3
+            if start == len(packed):
+                stamp = self.newest
+                break
+            cell += packed[start] * span.cell
+            stamp = cell + packed[start + 1] * span.place
+        self.packed = packed[start:]
+        self.due = stamp + span.length
+        return now
+
+    def add(self, now: int, units: int, span: Span) -> None:
+        """Charge units. `now` is the result of `settle`."""
+        self.used += units
+        if now < self.end and self.count:
+            self.count += units
+            self.newest = now
+            if not self.packed:
+                self.due = now + span.length
+            return
+        if self.count:
+            self._pack(span)
+        if self.packed:
+            self.gap += (now // span.cell + 1) - self.end // span.cell
+        else:
+            self.due = now + span.length
+        self.newest = now
+        self.count = units
+        self.end = (now // span.cell + 1) * span.cell
+
+    def _pack(self, span: Span) -> None:
+        """Move the newest timestamp to the packed ones, which rounds it."""
+        start = self.end - span.cell
+        place = -((start - self.newest) // span.place)
+        packed = bytearray(self.packed)
+        if not packed:
+            self.due = start + place * span.place + span.length
+            self.gap = 0
+        count, gap = self.count, self.gap
+        while count > 0:
+            packed += bytes((gap, place, min(count, _MOST)))
+            count -= _MOST
+            gap = 0
+        self.packed = bytes(packed)
+        self.gap = 0
+
+    def wait(self, now: int, units: int, limit: int, span: Span) -> int:
+        """Return the time until these units fit, 0 if they fit now, or NEVER.
+
+        Other charges can make it longer.
+        """
+        over = self.used + units - limit
+        if over <= 0 or not units:
+            return 0
+        if units > limit:
+            return NEVER
+        packed = self.packed
+        stamp = self.due - span.length
+        if packed:
+            cell = stamp - packed[1] * span.place
+            start = 0
+            while True:
+                over -= packed[start + 2]
+                if over <= 0:
+                    break
+                start += 3
+                if start == len(packed):
+                    stamp = self.newest
+                    break
+                cell += packed[start] * span.cell
+                stamp = cell + packed[start + 1] * span.place
+        return stamp + span.length - now
+
+    def reset(self, now: int, limit: int, span: Span) -> int:
+        """Return the time until the remaining units increase, or 0 if none are used."""
+        if not self.used:
+            return 0
+        if self.used > limit > 0:
+            # The limit was lowered: something remains only after more than the oldest has left.
+            return self.wait(now, 1, limit, span)
+        return self.due - now
+
+    def refund(self, at: int, units: int, span: Span) -> None:
+        """Return the units of a charge made at `at`. The window must be settled.
+
+        If they are no longer in the newest timestamp, the oldest units are removed. The others then
+        count longer, never shorter.
+        """
+        units = min(units, self.used)
+        if self.end - span.cell <= at < self.end and self.count >= units:
+            self.count -= units
+            self.used -= units
+            return
+        while units > 0 and self.packed:
+            packed = self.packed
+            taken = min(units, packed[2])
+            units -= taken
+            self.used -= taken
+            if taken < packed[2]:
+                self.packed = packed[:2] + bytes((packed[2] - taken,)) + packed[3:]
+            elif len(packed) == 3:
+                self.packed = b""
+                self.due = self.newest + span.length
+            else:
+                cell = self.due - span.length - packed[1] * span.place + packed[3] * span.cell
+                self.packed = packed[3:]
+                self.due = cell + packed[4] * span.place + span.length
+        self.count -= units
+        self.used -= units
+
+
+class Quota:
+    """The units that one key has used on a day (UTC). `now` is Unix time in microseconds."""
+
+    __slots__ = ("day", "used")
+
+    def __init__(self) -> None:
+        self.day = 0
+        self.used = 0
+
+    def settle(self, now: int) -> None:
+        """Start a new day if necessary. A clock that was set back starts none."""
+        day = now // DAY
+        if day > self.day:
+            self.day, self.used = day, 0
+
+    def wait(self, now: int, units: int, limit: int) -> int:
+        """Return the time until these units fit, 0 if they fit now, or NEVER."""
+        if self.used + units <= limit or not units:
+            return 0
+        return NEVER if units > limit else (self.day + 1) * DAY - now
+
+    def reset(self, now: int) -> int:
+        """Return the time until the day ends, or 0 if no units are used."""
+        return (self.day + 1) * DAY - now if self.used else 0

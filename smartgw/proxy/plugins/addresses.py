@@ -1,0 +1,30 @@
+"""The plugin `addresses`: lets only some addresses of clients pass."""
+
+from typing import TYPE_CHECKING
+
+from smartgw.base.errors import Reason
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.routing.rules.networks import Networks
+from smartgw.routing.rules.routed import Routed
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+
+class AddressesPlugin(Plugin):
+    """Refuses clients by their address. With `allow`, all others are refused."""
+
+    guard = True
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self._networks = Networks()
+        self._others = not self._networks.read(settings, "allow", allowed=True)
+        if not self._networks.read(settings, "deny", allowed=False) and self._others:
+            settings.refuse("", "has no address: write allow or deny")
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        allowed = self._networks.find(exchange.client)
+        if self._others if allowed is None else allowed:
+            return None
+        return PluginRefusal(Reason.ADDRESS_REFUSED)

@@ -1,0 +1,34 @@
+"""The plugin `body`: refuses large request bodies."""
+
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.errors import Reason
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.routing.rules.routed import Routed
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+_MOST: Final = 1 << 50
+
+
+class BodyPlugin(Plugin):
+    """Refuses bodies of more than `most` bytes, those of unknown length as soon as they are."""
+
+    guard = True
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self._most = settings.number("most", 0, _MOST)
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        if routed.most is None or self._most < routed.most:
+            routed.most = self._most
+        if max(exchange.request.length, exchange.received) > self._most:
+            return PluginRefusal(Reason.BODY_TOO_LARGE, too_large(self._most))
+        return None
+
+
+def too_large(most: int) -> str:
+    """Return the detail of the error."""
+    return f"the limit is {most:,} bytes"

@@ -1,0 +1,146 @@
+"""The plugin `compress`: compresses texts that the app sends uncompressed (RFC 9110 8.4)."""
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from smartgw.proxy.plugins.encoders import coding_for, new_encoder
+from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin
+from smartgw.routing.rules.routed import PluginResponse, Routed
+from smartgw.transport.headers import first_value
+from smartgw_hosts.http.heads import CHUNKED
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+_LEAST_BYTES: Final = 1_000
+"""Less fits into one packet anyhow."""
+_TEXT: Final = re.compile(
+    rb"text/(?!event-stream)|.*\+(?:json|xml)\Z|"
+    rb"application/(?:json|javascript|x-javascript|xml|yaml|x-ndjson)\Z"
+)
+# A response with one of these must not change: it is encoded or a part already, its bytes are
+# signed, or it has a secret that its compressed length could tell (BREACH).
+_EXCLUDING: Final = frozenset(
+    (
+        *(b"content-encoding", b"content-range", b"set-cookie"),
+        *(b"content-md5", b"digest", b"content-digest", b"repr-digest"),
+    )
+)
+_VARY: Final = b"Vary: Accept-Encoding"
+_LENGTHS: Final = (b"content-length:", b"accept-ranges:")
+_CONDITIONS: Final = (b"if-match:", b"if-none-match:", b"if:")
+"""Headers that compare ETags. `If` is WebDAV's. If-Range is absent on purpose: a range of the app's
+bytes cannot complete a compressed copy."""
+_SUFFIX: Final = b"-smartgw-"
+_OUR_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zstd)"')
+
+
+class CompressPlugin(Plugin):
+    """Compresses with zstd, Brotli or gzip, as the client prefers."""
+
+    responds = True
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        """Change the ETags of compressed responses back to the app's own."""
+        old = exchange.request
+        if not any(_SUFFIX in line for line in old.lines):
+            return None
+        # A cached copy in another coding is of no use to this client.
+        coding = _coding(old.lines) or b"" if old.method in (b"GET", b"HEAD") else None
+        lines = [_with_app_etags(line, coding) for line in old.lines]
+        if routed.received is None:
+            routed.received = old
+        exchange.request = old.again(old.method, old.target, old.authority, lines)
+        return None
+
+    def response(
+        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+    ) -> Ask | None:
+        if response.status == 304:
+            _revalidate((routed.received or exchange.request).lines, response)
+        if response.body is not None or response.status in (204, 206, 304) or response.status < 200:
+            return None
+        if response.encoder is not None or not _may_change(response):
+            return None
+        coding = _coding(exchange.request.lines)
+        response.lines = _with_vary(response.lines)
+        if coding is None:
+            return None
+        if exchange.request.method != b"HEAD":
+            response.encoder = new_encoder(coding, exchange.tenant, exchange.app_id)
+            if response.encoder is None:
+                return None
+            response.length = CHUNKED
+        kept = [line for line in response.lines if not line.lower().startswith(_LENGTHS)]
+        lines = [_with_our_etag(line, coding) for line in kept]
+        response.lines = [*lines, b"Content-Encoding: " + coding]
+        return None
+
+
+def _may_change(response: PluginResponse) -> bool:
+    """Return whether a response is a long text that may be compressed."""
+    fields: dict[bytes, bytes] = {}
+    for line in response.lines:
+        name, _, value = line.partition(b":")
+        name = name.lower()
+        fields[name] = fields[name] + b"," + value if name in fields else value
+    if int(fields.get(b"content-length", _LEAST_BYTES)) < _LEAST_BYTES:
+        return False
+    if (
+        not _EXCLUDING.isdisjoint(fields)
+        or b"no-transform" in fields.get(b"cache-control", b"").lower()
+    ):
+        return False
+    media_type = fields.get(b"content-type", b"").partition(b";")[0].strip(b" \t").lower()
+    return _TEXT.match(media_type) is not None
+
+
+def _with_vary(lines: list[bytes]) -> list[bytes]:
+    """Return the lines with Accept-Encoding in Vary, so that caches keep the forms apart."""
+    for line in lines:
+        if line[:5].lower() == b"vary:" and (b"*" in line or b"accept-encoding" in line.lower()):
+            return lines
+    return [*lines, _VARY]
+
+
+def _coding(request_lines: list[bytes]) -> bytes | None:
+    """Return the coding that the client prefers, or None if it accepts none of ours."""
+    accepted = first_value(request_lines, b"accept-encoding")
+    return None if accepted is None else coding_for(accepted)
+
+
+def _with_our_etag(line: bytes, coding: bytes) -> bytes:
+    """Return a strong ETag as a weak one, because the bytes differ now (RFC 9110 8.8.1).
+
+    The suffix tells it apart from the app's own weak ETags, which must come back unchanged.
+    """
+    if line[:5].lower() != b"etag:":
+        return line
+    etag = line[5:].strip(b" \t")
+    if len(etag) < 2 or etag[:1] != b'"' or etag[-1:] != b'"':
+        return line
+    return b'ETag: W/%b%b%b"' % (etag[:-1], _SUFFIX, coding)
+
+
+def _with_app_etags(line: bytes, cached_coding: bytes | None) -> bytes:
+    """Undo `_with_our_etag` in a conditional header.
+
+    If-None-Match is changed only for `cached_coding`, unless that is None.
+    """
+    lower = line.lower()
+    if not lower.startswith(_CONDITIONS):
+        return line
+    only = cached_coding if lower.startswith(b"if-none-match:") else None
+    return _OUR_ETAG.sub(lambda tag: tag[1] + b'"' if only in (None, tag[2]) else tag[0], line)
+
+
+def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
+    """Confirm the ETag that the client has, so that its cache finds its copy."""
+    known = first_value(request_lines, b"if-none-match")
+    coding = _coding(request_lines)
+    if known is None or coding is None:
+        return
+    lines = [_with_our_etag(line, coding) for line in response.lines]
+    etag = first_value(lines, b"etag")
+    if etag is not None and etag.removeprefix(b"W/") in known:
+        response.lines = lines

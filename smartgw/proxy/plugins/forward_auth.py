@@ -1,0 +1,136 @@
+"""The plugin `forward_auth`: a login service decides about each request.
+
+It works with services that other proxies ask in the same way, such as Authelia, Authentik and
+oauth2-proxy.
+"""
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.errors import Reason
+from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
+from smartgw.proxy.plugins.header_names import read_names
+from smartgw.proxy.plugins.headers import FieldChanges, change_request
+from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.routing.rules.document import UpstreamUrl
+from smartgw.routing.rules.egress import Networks
+from smartgw.routing.rules.paths import may_have_dots
+from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
+from smartgw_hosts.http.syntax import name_as_read
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+_MAX_FIELDS: Final = 50
+_MAX_URL: Final = 2_048
+_URL: Final = re.compile(
+    r"(https?)://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]{0,4}))?(/[!-\"$-~]*)?\Z"
+)
+_NAME: Final = b"smartgw-login"
+"""The gateway's name in the Via field of its own questions, by which it finds a loop."""
+# Those of the body, which the service does not get, and what it is told anew. Authelia would
+# prefer X-Original-*, which a trusted proxy may pass on from a client.
+_NOT_SENT: Final = frozenset(
+    (
+        *(b"host", b"content-length", b"content-type", b"content-encoding"),
+        *(b"x-forwarded-method", b"x-forwarded-uri", b"via"),
+        *(b"x-original-method", b"x-original-url"),
+    )
+)
+_PROXY_CHALLENGES: Final = (b"proxy-authenticate", b"proxy-authentication-info")
+_RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
+
+
+@dataclass(frozen=True)
+class AskService(Ask):
+    """Sends a GET request to a login service.
+
+    The result is a `PluginAnswer` with all field lines, or a `ServiceFailure`. `networks` limits
+    what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and name lookups.
+    """
+
+    url: UpstreamUrl
+    lines: tuple[bytes, ...]
+    networks: Networks | None = None
+    tenant: str = ""
+
+
+@dataclass(frozen=True)
+class ServiceFailure:
+    """Why a login service gave no usable response. Clients see `cause`, so it has no address."""
+
+    cause: str
+
+
+class ForwardAuthPlugin(Plugin):
+    """Lets a request pass if the service answers 2xx. The client gets any other answer.
+
+    `fields`: fields of the answer that the app gets. A client's own are removed.
+    """
+
+    guard = True
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        found = _URL.match(settings.text("url", _MAX_URL))
+        if found is None or int(found[3] or 0) > 65_535:
+            settings.refuse("url", "must be an http or https URL: http://login:9091/api/verify")
+            scheme, host, port, path = "http", "", None, None
+        else:
+            scheme, host, port, path = found.groups()
+        default = 443 if scheme == "https" else 80
+        self._url = UpstreamUrl(
+            scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
+        )
+        entries = settings.texts("fields", _MAX_FIELDS)
+        self._fields = read_names(settings, entries, ours_in_requests)
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        request = exchange.request
+        if _NAME in request.noted.get(VIA, b""):
+            return PluginRefusal(Reason.LOOP_DETECTED)
+        # The service would judge `/public/../admin` by its beginning. Routes refuse it (15.7).
+        if routed.found is None and may_have_dots(request.target.partition(b"?")[0]):
+            return PluginRefusal(Reason.AMBIGUOUS_PATH)
+        lines = request.lines
+        if self.of_platform and routed.withheld is not None:
+            names = frozenset(LINE_NAMES[line] for line in routed.withheld)
+            lines = without_names(lines, (names,)) + routed.withheld
+        lines = without_names(lines, (_NOT_SENT,))
+        lines += [line for line in exchange.forwarding if not line.startswith(b"Via:")]
+        if PROXY_CREDENTIAL in request.noted:
+            lines.append(b"Proxy-Authorization: " + request.noted[PROXY_CREDENTIAL])
+        lines.append(b"Via: 1.1 " + _NAME)
+        lines.append(b"X-Forwarded-Method: " + request.method)
+        lines.append(b"X-Forwarded-Uri: " + request.target)
+        assert exchange.vhost is not None
+        networks = None if self.of_platform else exchange.vhost.policy.networks
+        tenant = "" if self.of_platform else exchange.vhost.tenant
+        return AskService(self._url, tuple(lines), networks, tenant)
+
+    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+        if isinstance(result, ServiceFailure):
+            return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
+        assert isinstance(result, PluginAnswer)
+        named = [(name_as_read(line[: line.index(b":")]), line) for line in result.lines]
+        if not 200 <= result.status < 300:
+            routed.login_failed = result.status >= 500
+            lines = [
+                line
+                for name, line in named
+                if name in _PROXY_CHALLENGES or (name != b"date" and not ours_in_responses(name))
+            ]
+            return PluginAnswer(result.status, tuple(lines), result.body)
+        if self._fields:
+            told = [line for name, line in named if name in self._fields]
+            change_request(exchange, routed, FieldChanges(self._fields, [], told))
+        # A service renews its session so.
+        routed.added += [line for name, line in named if name in _RENEWALS]
+        request = exchange.request
+        if self.of_platform and PROXY_CREDENTIAL in request.noted:
+            # The credential was for the platform, so a tenant's login service must not see it.
+            request.noted = request.noted.copy()
+            del request.noted[PROXY_CREDENTIAL]
+        return None

@@ -1,0 +1,146 @@
+"""Expands placeholders, such as `{client}`, in the header values of rules."""
+
+import re
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from smartgw.proxy.plugins.plugin import PluginForm
+from smartgw.proxy.plugins.templates import PLACEHOLDERS, placeholder_value
+from smartgw.routing.rules.form import shown
+from smartgw.routing.rules.routed import Routed
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+# A brace before a quote starts JSON, as in Report-To and NEL, and is literal text.
+_SYNTAX: Final = re.compile(
+    r"""
+    \\?(?:
+        \{\{[^{}]*\}\}                          # Go and Jinja templates
+      | [$%]?\{\ *[\w$.>][^{}"]*\}?             # ours, Caddy, Apache and shells
+      | (?<![A-Za-z0-9])\$[A-Za-z_]\w*          # nginx
+      | %\[[^\[\]]*\]                           # HAProxy
+      | %[A-Z]+(?:(?:_[A-Z]+)+|\([^()]*\))%     # Envoy
+    )
+    """,
+    re.VERBOSE,
+)
+_DELIMITER: Final = re.compile(rb"[=;, ]")
+_UNSAFE: Final = re.compile(rb'[^!-~]|["<>\\]')
+_UNSAFE_IN_LIST: Final = re.compile(rb"""[^!-~]|["<>\\;,']""")
+_UNSAFE_IN_DECODED: Final = re.compile(rb"[^A-Za-z0-9._~@+:|-]")
+_NETWORK_PATH: Final = {
+    b"location": re.compile(rb"()//+"),
+    b"content-location": re.compile(rb"()//+"),
+    b"refresh": re.compile(rb"""([\d.]*[\s;,]*(?:url\s*=\s*)?['"]?)//+""", re.IGNORECASE),
+    b"link": re.compile(rb"(<)//+"),
+}
+"""For each header that holds a URL, a value whose URL names another site by starting with `//`.
+The group is the text before the URL."""
+_CACHED_BYTES: Final = 128
+"""Length from which a cache lookup is cheaper than searching a value for unsafe bytes."""
+
+
+class HeaderTemplate:
+    """A header line whose value may contain placeholders.
+
+    Attributes:
+        placeholders: The number of placeholders in the value.
+    """
+
+    def __init__(
+        self, settings: PluginForm, pointer: str, name: bytes, text: str, secret: str = ""
+    ) -> None:
+        """Parse a value. Errors are recorded in `settings`.
+
+        Args:
+            settings: The plugin's settings.
+            pointer: The JSON pointer of the value.
+            name: The header name as written.
+            text: The value as written, without the reference to a secret at its end.
+            secret: The value of that secret, which is never searched for placeholders.
+        """
+        self._name = name
+        self._variables = settings.variables
+        self._pieces: list[bytes | str] = []
+        end = 0
+        for found in _SYNTAX.finditer(text):
+            self._pieces.append(text[end : found.start()].encode())
+            self._pieces.append(_read_piece(settings, pointer, found[0]))
+            end = found.end()
+        self._pieces.append((text[end:] + secret).encode())
+        self._literal = b"".join(piece for piece in self._pieces if isinstance(piece, bytes))
+        self.placeholders = sum(isinstance(piece, str) for piece in self._pieces)
+        # In a value such as `last={path}; Secure`, the client must not be able to add attributes.
+        self._unsafe = _UNSAFE_IN_LIST if _DELIMITER.search(self._literal) else _UNSAFE
+        self._network_path = _NETWORK_PATH.get(name.lower())
+        if self._network_path is not None and self._network_path.match(text.encode()):
+            self._network_path = None  # The rule itself names another site.
+
+    def constant(self) -> bytes:
+        """Return the header line of a value without placeholders."""
+        return b"%b: %b" % (self._name, self._literal.strip(b" \t"))
+
+    def expand(self, exchange: "Exchange", routed: Routed) -> bytes | None:
+        """Return the header line for a request, or None if its placeholders leave it empty."""
+        if not self.placeholders:
+            return self.constant()
+        parts = [
+            piece if isinstance(piece, bytes) else self._value(piece, exchange, routed)
+            for piece in self._pieces
+        ]
+        value = b"".join(parts).strip(b" \t")
+        if self._network_path is not None and (found := self._network_path.match(value)):
+            value = found[1] + b"/" + value[found.end() :]
+        return b"%b: %b" % (self._name, value) if value else None
+
+    def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:
+        if name in self._variables:
+            assert routed.found is not None
+            return _escape(routed.found.variables[name], _UNSAFE_IN_DECODED)
+        unsafe = _UNSAFE_IN_DECODED if name == "user" else self._unsafe
+        return _escape(placeholder_value(name, exchange, routed), unsafe)
+
+
+def escape_path(path: bytes) -> bytes:
+    """Percent-encode the bytes of a raw path that are unsafe in a header value."""
+    return _escape(path, _UNSAFE_IN_LIST)
+
+
+def _escape(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
+    """Percent-encode the bytes that `unsafe` matches."""
+    if len(value) < _CACHED_BYTES and unsafe.search(value) is None:
+        return value
+    return _percent_encoded(value, unsafe)
+
+
+@lru_cache(maxsize=64)
+def _percent_encoded(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
+    # Rules can repeat a long path thousands of times, so each value is encoded once, and without
+    # a Python call per byte.
+    return value.decode("latin-1").translate(_encoding_table(unsafe)).encode("ascii")
+
+
+@lru_cache
+def _encoding_table(unsafe: re.Pattern[bytes]) -> list[str]:
+    return [f"%{byte:02X}" if unsafe.match(bytes((byte,))) else chr(byte) for byte in range(256)]
+
+
+def _read_piece(settings: PluginForm, pointer: str, text: str) -> bytes | str:
+    """Return the name of a placeholder, or literal text as bytes."""
+    if text.startswith("\\"):
+        return text[1:].encode()
+    name = text[1:-1] if text.startswith("{") and text.endswith("}") else ""
+    if (name in PLACEHOLDERS) != (name in settings.variables):
+        return name
+    if settings.strict and name in PLACEHOLDERS:
+        message = f"{text} is both a placeholder and a path variable; rename the path variable"
+        settings.fault(pointer, message)
+    elif settings.strict:
+        known = ", ".join(f"{{{each}}}" for each in sorted(PLACEHOLDERS | settings.variables))
+        settings.fault(
+            pointer,
+            f"{shown(text)} is not a supported placeholder; use one of {known}, or put a "
+            "backslash before it to send it literally",
+        )
+    return text.encode()

@@ -1,0 +1,218 @@
+"""The plugin `headers`: changes header fields of requests and responses."""
+
+from collections.abc import Container
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
+from smartgw.base.secrets import secret_in
+from smartgw.proxy.plugins.header_names import IsReserved, read_name, read_names
+from smartgw.proxy.plugins.header_values import HeaderTemplate
+from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
+from smartgw.routing.rules.form import RulesForm, shown
+from smartgw.routing.rules.routed import PluginResponse, Routed
+from smartgw_hosts.http.syntax import LINE_BYTES, name_as_read
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+_MAX_FIELDS = 100
+_MAX_VALUE = 8_192
+_MAX_PLACEHOLDERS: Final = 32
+"""Per message of one plugin entry, because each may be as long as the request target."""
+_ALLOW_ORIGIN: Final = b"access-control-allow-origin"
+_ALLOW_CREDENTIALS: Final = b"access-control-allow-credentials"
+_PUBLIC_CORS: Final = frozenset(
+    (
+        _ALLOW_ORIGIN,
+        b"access-control-allow-methods",
+        b"access-control-allow-headers",
+        b"access-control-expose-headers",
+        b"access-control-max-age",
+    )
+)
+"""The CORS headers that a rule may set when it allows every origin."""
+_STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
+
+
+class FieldChanges:
+    """What happens to the field lines of a message, in this order: remove, set, default, add.
+
+    Names compare as apps read them, so nobody gets around a removal by `X_User`.
+    """
+
+    def __init__(
+        self, dropped: Container[bytes], defaults: list[tuple[bytes, bytes]], added: list[bytes]
+    ) -> None:
+        """`dropped` has names as apps read them, and so has `defaults` before each line."""
+        self.dropped = dropped
+        self._defaults = defaults
+        self._added = added
+
+    def __bool__(self) -> bool:
+        return bool(self.dropped or self._defaults or self._added)
+
+    def apply(self, lines: list[bytes]) -> list[bytes]:
+        """Return the changed field lines."""
+        names, dropped = LINE_NAMES, self.dropped
+        if dropped:
+            lines = [line for line in lines if names[line] not in dropped]
+        if self._defaults:
+            present = {names[line] for line in lines}
+            lines = lines + [line for name, line in self._defaults if name not in present]
+        return lines + self._added
+
+
+class _HeaderRules:
+    """The `request` or `response` section of a `headers` entry.
+
+    Attributes:
+        public_cors: The section sets `Access-Control-Allow-Origin: *`.
+        is_empty: The section changes nothing.
+    """
+
+    def __init__(self, settings: PluginForm, form: RulesForm, is_request: bool) -> None:
+        self._is_request = is_request
+        is_reserved: IsReserved = ours_in_requests if is_request else ours_in_responses
+        removed = form.texts("remove", _MAX_FIELDS)
+        to_set = form.form("set")
+        self.public_cors: bool = not is_request and _allows_every_origin(to_set)
+        setting = self._read(
+            settings, to_set, _reserved_with_public_cors if self.public_cors else is_reserved
+        )
+        self._added = setting + self._read(settings, form.form("add"), is_reserved)
+        self._defaults = self._read(settings, form.form("default"), is_reserved)
+        replaced = [name for name, _ in setting]
+        if self.public_cors:
+            replaced.append(_ALLOW_CREDENTIALS)
+        self._dropped = read_names(settings, removed, is_reserved, replaced)
+        form.end()
+        placeholders = sum([value.placeholders for _, value in self._added + self._defaults])
+        if placeholders > _MAX_PLACEHOLDERS and settings.strict:
+            form.refuse("", f"has {placeholders} placeholders; use at most {_MAX_PLACEHOLDERS}")
+        constant = FieldChanges(
+            self._dropped,
+            [(name, value.constant()) for name, value in self._defaults],
+            [value.constant() for _, value in self._added],
+        )
+        self.is_empty: bool = not constant
+        self._constant: FieldChanges | None = None if placeholders else constant
+
+    def changes(self, exchange: "Exchange", routed: Routed, lines: list[bytes]) -> FieldChanges:
+        """Return the changes to these header lines, with the placeholders expanded."""
+        if self._constant is not None:
+            return self._constant
+        needed = self._defaults
+        if needed:
+            # Unused defaults are not expanded, because no header size limit would bound that work.
+            present = {LINE_NAMES[line] for line in without_names(lines, (self._dropped,))}
+            needed = [(name, template) for name, template in needed if name not in present]
+        defaults = _expanded(needed, exchange, routed)
+        added = [line for _, line in _expanded(self._added, exchange, routed)]
+        return FieldChanges(self._dropped, defaults, added)
+
+    def _read(
+        self, settings: PluginForm, form: RulesForm, is_reserved: IsReserved
+    ) -> list[tuple[bytes, HeaderTemplate]]:
+        """Return the normalized name and the template of each header in a table."""
+        found: list[tuple[bytes, HeaderTemplate]] = []
+        for name in form:
+            pointer = form.pointer_of(name)
+            text = form.text(name, _MAX_VALUE)
+            secret = ""
+            if self._is_request:
+                revealed = settings.revealed(text)
+                text = secret_in(text)[0]
+                secret = revealed[len(text) :]
+            if (text + secret).encode().translate(None, LINE_BYTES):
+                form.refuse(name, "has a control character in its value; leave it out")
+            normalized = read_name(settings, pointer, name, is_reserved)
+            value = HeaderTemplate(settings, pointer, name.encode(errors="replace"), text, secret)
+            found.append((normalized, value))
+        return found
+
+
+def _expanded(
+    templates: list[tuple[bytes, HeaderTemplate]], exchange: "Exchange", routed: Routed
+) -> list[tuple[bytes, bytes]]:
+    found: list[tuple[bytes, bytes]] = []
+    for name, template in templates:
+        line = template.expand(exchange, routed)
+        if line is not None:
+            found.append((name, line))
+    return found
+
+
+def _allows_every_origin(form: RulesForm) -> bool:
+    names = [name for name in form if name_as_read(name.encode(errors="replace")) == _ALLOW_ORIGIN]
+    return len(names) == 1 and form.value(names[0]) == "*"
+
+
+def _reserved_with_public_cors(name: bytes) -> bool:
+    return name.lower() not in _PUBLIC_CORS and ours_in_responses(name)
+
+
+def _read_statuses(form: RulesForm) -> frozenset[int]:
+    """Return the status codes that `status` lists, or an empty set if there is no condition."""
+    statuses: set[int] = set()
+    for pointer, entry in form.entries("status", _MAX_FIELDS):
+        if isinstance(entry, int) and 100 <= entry <= 599:
+            statuses.add(entry)
+        elif isinstance(entry, str) and entry in _STATUS_CLASSES:
+            first = int(entry[0]) * 100
+            statuses.update(range(first, first + 100))
+        else:
+            form.fault(pointer, f'{shown(entry)} is not a status; write a code (200) or "2xx"')
+    return frozenset(statuses)
+
+
+class HeadersPlugin(Plugin):
+    """Changes the header fields that the app gets, and those that the client gets."""
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self._request = _HeaderRules(settings, settings.form("request"), is_request=True)
+        response = settings.form("response")
+        self._statuses = _read_statuses(response)
+        self._response = _HeaderRules(settings, response, is_request=False)
+        self.responds = not self._response.is_empty
+        if self._statuses and not self.responds:
+            response.refuse("status", "has no effect; it only limits the changes in `response`")
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        if not self._request.is_empty:
+            changes = self._request.changes(exchange, routed, exchange.request.lines)
+            change_request(exchange, routed, changes)
+        return None
+
+    def response(
+        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+    ) -> Ask | None:
+        applies = not self._statuses or response.status in self._statuses
+        if applies:
+            changes = self._response.changes(exchange, routed, response.lines)
+            change_response(routed, response, changes)
+        if applies and self._response.public_cors:
+            routed.public_cors = True
+        return None
+
+
+def change_response(routed: Routed, response: PluginResponse, changes: FieldChanges) -> None:
+    """Apply changes to the headers of a response, and their removals to its trailers."""
+    response.lines = changes.apply(response.lines)
+    if changes.dropped:
+        routed.guarded_in_response = (*routed.guarded_in_response, changes.dropped)
+
+
+def change_request(exchange: "Exchange", routed: Routed, changes: FieldChanges) -> None:
+    """Apply changes to the headers of a request, and their removals to its trailers.
+
+    The log keeps the headers that the client sent.
+    """
+    if changes.dropped:
+        routed.guarded = (*routed.guarded, changes.dropped)
+        if exchange.trailers:  # the body ended while the request waited
+            exchange.trailers = without_names(exchange.trailers, (changes.dropped,))
+    old = exchange.request
+    if routed.received is None:
+        routed.received = old
+    exchange.request = old.again(old.method, old.target, old.authority, changes.apply(old.lines))

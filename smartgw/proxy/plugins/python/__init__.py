@@ -1,0 +1,1 @@
+"""Runs operators' Python plugins in separate processes."""

@@ -1,0 +1,201 @@
+"""The plugin `python`: calls the functions of a file that the operator has written.
+
+The file runs in a process of its own, see `interpreter.py`. This module builds the calls and
+applies their results.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from smartgw.base.errors import Reason
+from smartgw.base.header_names import ours_in_requests, ours_in_responses
+from smartgw.proxy.plugins.headers import FieldChanges, change_request, change_response
+from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw_hosts.http.syntax import LINE_BYTES, is_token, name_as_read
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+FILE: Final = re.compile(r"[A-Za-z0-9_-]{1,64}\.py\Z")
+_TARGET: Final = re.compile(rb"/[!-~\x80-\xff]*\Z")
+_MAX_TARGET: Final = 8_192
+_STATUSES: Final = range(200, 600)
+
+
+class CallPython(Ask):
+    """Calls a function of a plugin file.
+
+    The result is the JSON object that the process has answered, `{}` if the file has no such
+    function, or FAILED. `encode` returns the line for the process. Most files have one function
+    only, so half of the calls never need it.
+    """
+
+    def __init__(self, file: str, hook: str, encode: Callable[[], bytes]) -> None:
+        self.file = file
+        self.hook = hook
+        self.encode = encode
+
+
+FAILED: Final = "failed"
+
+
+def _revealed(value: object, settings: PluginForm) -> object:
+    if isinstance(value, Mapping):
+        return {name: _revealed(member, settings) for name, member in value.items()}
+    if isinstance(value, list):
+        return [_revealed(member, settings) for member in value]
+    return settings.revealed(value) if isinstance(value, str) else value
+
+
+class PythonPlugin(Plugin):
+    """Passes requests and responses to a file.
+
+    If the file fails, the client gets an error, unless `on_failure` is `"pass"`.
+
+    Attributes:
+        file: its name in `plugins.dir`.
+    """
+
+    guard = True
+    rewrites = True
+    responds = True
+
+    def __init__(self, settings: PluginForm) -> None:
+        super().__init__(settings)
+        self.file = settings.text("file", 100)
+        if self.file and not FILE.match(self.file):
+            settings.refuse("file", "must be the name of a file in plugins.dir, with its ending")
+        own = settings.value("settings")
+        if own is not None and not isinstance(own, Mapping):
+            settings.refuse("settings", "must be an object")
+        self._settings = _revealed(own or {}, settings)
+        on_failure = settings.text("on_failure", 10, "refuse")
+        if on_failure not in ("refuse", "pass"):
+            settings.refuse("on_failure", 'must be "refuse" or "pass"')
+        self._passes = on_failure == "pass"
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        return self._call("before_request", exchange, routed, None)
+
+    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+        if not isinstance(result, dict):
+            return self._failure("has failed")
+        try:
+            if "status" in result:
+                return _answer(result)
+            if result.get("target") is not None:
+                routed.target = _target(result["target"])
+            if result.get("changes"):
+                changes = _changes(result["changes"], ours_in_requests)
+                change_request(exchange, routed, changes)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            return self._failure(f"answers what cannot be: {error}")
+        return None
+
+    def response(
+        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+    ) -> Ask | None:
+        if response.reason is Reason.PLUGIN_FAILED or response.status < 200:
+            return None
+        error = response.reason is not None and response.body is not None
+        return self._call("error" if error else "response", exchange, routed, response)
+
+    def responded(
+        self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
+    ) -> PluginRefusal | None:
+        if not isinstance(result, dict):
+            # An error of the gateway keeps its status, whatever becomes of its page.
+            return None if response.reason is not None else self._failure("has failed")
+        try:
+            if result.get("changes"):
+                changes = _changes(result["changes"], ours_in_responses)
+                change_response(routed, response, changes)
+            if result.get("body") is not None and response.reason is not None:
+                response.body = _bytes(result["body"])
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            if response.reason is None:
+                return self._failure(f"answers what cannot be: {error}")
+        return None
+
+    def _call(
+        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
+    ) -> Ask:
+        return CallPython(self.file, hook, partial(self._encode, hook, exchange, routed, response))
+
+    def _encode(
+        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
+    ) -> bytes:
+        request, found = exchange.request, routed.found
+        target = request.target if routed.target is None else routed.target
+        variables = {} if found is None else found.variables
+        address = exchange.downstream.client_address
+        call = {
+            "hook": hook,
+            "method": _text(request.method),
+            "target": _text(target),
+            "fields": _text(b"\r\n".join(request.lines)),
+            "hostname": _text(exchange.hostname),
+            "scheme": _text(address.caller_scheme(request)),
+            "client": exchange.client,
+            "route": None if found is None else found.route.name,
+            "variables": {name: _text(value) for name, value in variables.items()},
+            "settings": self._settings,
+        }
+        if response is not None:
+            call |= {
+                "status": response.status,
+                "reason": response.reason,
+                "response_fields": _text(b"\r\n".join(response.lines)),
+                "body": _text(response.body or b"") if hook == "error" else None,
+            }
+        return json.dumps(call).encode()
+
+    def _failure(self, what: str) -> PluginRefusal | None:
+        """Return the error for the client, or None if the request may pass all the same."""
+        return None if self._passes else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {what}")
+
+
+def _answer(result: dict[str, Any]) -> PluginAnswer:
+    status = result["status"]
+    if not isinstance(status, int) or status not in _STATUSES:
+        raise ValueError("a status is a number from 200 to 599")
+    changes = _changes(result["fields"], ours_in_responses)
+    body = _bytes(result["text"])
+    lines = changes.apply([b"Content-Type: text/plain; charset=utf-8"] if body else [])
+    return PluginAnswer(status, tuple(lines), body)
+
+
+def _target(text: str) -> bytes:
+    target = _bytes(text)
+    if len(target) > _MAX_TARGET or not _TARGET.match(target):
+        raise ValueError("a target begins with a slash and has no spaces")
+    return target
+
+
+def _changes(fields: dict[str, str | None], ours: Callable[[bytes], bool]) -> FieldChanges:
+    """Return the changes of some fields, of which None removes one."""
+    names, added = [], []
+    for name, value in fields.items():
+        field = name.encode(errors="replace")
+        if not is_token(field) or ours(field):
+            raise ValueError(f"{name!a} cannot be changed")
+        names.append(name_as_read(field))
+        if value is not None:
+            line = b"%b: %b" % (field, _bytes(value).strip(b" \t"))
+            if line.translate(None, LINE_BYTES):
+                raise ValueError(f"{name!a} has a control character")
+            added.append(line)
+    return FieldChanges(frozenset(names), [], added)
+
+
+def _text(data: bytes) -> str:
+    """Return bytes as text. What is not UTF-8 survives the way there and back."""
+    return data.decode(errors="surrogateescape")
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")

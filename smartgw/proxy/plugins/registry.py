@@ -1,0 +1,71 @@
+"""Reads the entries of plugins in rules (contract 15.13)."""
+
+import json
+from collections.abc import Mapping
+from typing import Final
+
+from smartgw.base.secrets import Reveal, secrets_in
+from smartgw.proxy.plugins.addresses import AddressesPlugin
+from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin
+from smartgw.proxy.plugins.body import BodyPlugin
+from smartgw.proxy.plugins.compress import CompressPlugin
+from smartgw.proxy.plugins.consumers import ConsumersPlugin
+from smartgw.proxy.plugins.error import ErrorPlugin
+from smartgw.proxy.plugins.forward_auth import ForwardAuthPlugin
+from smartgw.proxy.plugins.headers import HeadersPlugin
+from smartgw.proxy.plugins.limit import LimitPlugin
+from smartgw.proxy.plugins.plugin import Plugin, PluginForm
+from smartgw.proxy.plugins.python.plugin import PythonPlugin
+from smartgw.proxy.plugins.respond import RespondPlugin
+from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
+from smartgw.proxy.plugins.timeout import TimeoutPlugin
+from smartgw.routing.rules.document import RulesFault, RulesRefused
+from smartgw.routing.rules.form import shown
+
+PLUGINS: Final[Mapping[str, type[Plugin]]] = {
+    "addresses": AddressesPlugin,
+    "basic_auth": BasicAuthPlugin,
+    "body": BodyPlugin,
+    "compress": CompressPlugin,
+    "consumers": ConsumersPlugin,
+    "error": ErrorPlugin,
+    "forward_auth": ForwardAuthPlugin,
+    "headers": HeadersPlugin,
+    "limit": LimitPlugin,
+    "python": PythonPlugin,
+    "redirect": RedirectPlugin,
+    "respond": RespondPlugin,
+    "rewrite": RewritePlugin,
+    "timeout": TimeoutPlugin,
+}
+
+
+def read_plugin(
+    value: object,
+    pointer: str,
+    variables: frozenset[str] = frozenset(),
+    reveal: Reveal | None = None,
+    strict: bool = True,
+) -> Plugin:
+    """Return the plugin of an entry, such as `{"body": {"most": 1000}}`.
+
+    `variables`: those that all paths of its route have. `strict`: see `PluginForm`.
+    Raises RulesRefused with all faults.
+    """
+    if not isinstance(value, Mapping) or len(value) != 1:
+        message = 'must be one plugin with its settings, such as {"body": {"most": 1000}}'
+        raise RulesRefused(RulesFault(pointer, message))
+    name, settings = next(iter(value.items()))
+    if name not in PLUGINS:
+        message = f"there is no plugin {shown(name)}; there are {', '.join(PLUGINS)}"
+        raise RulesRefused(RulesFault(pointer, message))
+    entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
+    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables, reveal, strict)
+    plugin = PLUGINS[name](form)
+    form.end()
+    if not form.faults and form.secrets != len(secrets_in(entry.encode())):
+        places = "request fields of headers, users of basic_auth, and settings of python"
+        form.refuse("", f"would show a secret; secrets can stand in {places}")
+    if form.faults:
+        raise RulesRefused(*form.faults)
+    return plugin

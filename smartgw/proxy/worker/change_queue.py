@@ -1,0 +1,310 @@
+"""Applies changes of apps to the routing table, so that no tenant delays another (contract 16.2).
+
+Compiling rules can take a second per app. Each change is therefore split into one batch per tenant,
+and the batches take turns. A batch is published as soon as its own rules are compiled. Changes that
+arrive meanwhile merge into one waiting batch, so a stream of writes neither postpones the running
+batch nor grows the queue.
+
+Batches keep their order when they have a tenant, an app or a name in common, and a change that
+spans tenants stays one batch. A suspension does not wait for its batch.
+"""
+
+import asyncio
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from typing import Final, Protocol
+
+from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.vault import Vault
+from smartgw.proxy.app_rules import ruled
+from smartgw.routing.policy import AppState
+from smartgw.routing.rules.table import RouteTable
+from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
+
+Update = AppUpdate | DomainUpdate | PlatformUpdate
+
+SLICE_SECONDS: Final = 0.001
+"""After this much work on the event loop, requests get as much time."""
+_MAX_PAUSE_SECONDS: Final = 0.05
+_OVERTAKE_SECONDS: Final = 0.1
+"""A suspension waits this long for its batch. A quick change that suspends an app and moves its
+names to another app thus causes no error in between."""
+_LONG_RULES: Final = 8_192
+"""Bytes of rules that take more than some milliseconds to compile. 256 KiB take a second."""
+_EVERYTHING: Final = "\0"
+"""The key of a batch that keeps its order with all others. No id or name has a NUL character."""
+
+
+class ChangeTarget(Protocol):
+    """The data plane that a queue applies changes to."""
+
+    def take_apps(self, updates: Sequence[Update], gone: Sequence[str]) -> None:
+        """Add updates with compiled rules to the next routing table."""
+
+    def publish_apps(self) -> None:
+        """Activate the next routing table."""
+
+    def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
+        """Suspend apps regardless of their registration, or stop doing so."""
+
+
+@dataclass(eq=False)
+class _Batch:
+    """Updates that are published together.
+
+    Attributes:
+        oldest, newest: sequence numbers of the first and the last change that it contains.
+        updates: by id. None removes the app or domain.
+        keys: the tenants, ids and names that it touches.
+    """
+
+    oldest: int
+    newest: int
+    updates: dict[str, Update | None] = field(default_factory=dict)
+    keys: set[str] = field(default_factory=set)
+
+
+class _DisjointBatches:
+    """Batches that have no key in common, indexed by key."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, _Batch] = {}
+
+    def add(self, batch: _Batch, keys: Iterable[str]) -> None:
+        self._by_key.update(dict.fromkeys(keys, batch))
+
+    def remove(self, batch: _Batch) -> None:
+        for key in batch.keys:
+            del self._by_key[key]
+
+    def overlapping(self, batch: _Batch) -> set[_Batch]:
+        if _EVERYTHING in batch.keys:
+            return set(self._by_key.values())
+        return {self._by_key[key] for key in (*batch.keys, _EVERYTHING) if key in self._by_key}
+
+
+class ChangeQueue:
+    """Call `stage` for each part of a change, then `submit`.
+
+    Attributes:
+        loaded: the first state has been published. Until then there are no requests to delay, so
+            changes bypass the queue.
+    """
+
+    def __init__(
+        self, target: ChangeTarget, table: RoutingTable, vault: Vault | None, *, loaded: bool
+    ) -> None:
+        self.loaded = loaded
+        self._target = target
+        self._table = table
+        self._vault = vault
+        self._next_sequence = 1
+        self._staged: dict[str, _Batch] = {}
+        self._staged_by_id: dict[str, _Batch] = {}
+        self._waiting = _DisjointBatches()
+        self._running = _DisjointBatches()
+        self._unfinished: set[_Batch] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        # Both are first come, first served, so the running batches go round robin.
+        self._turn = asyncio.Lock()
+        self._executor = BackgroundExecutor()
+        self._busy_seconds = 0.0
+        self._compiled: dict[str, tuple[object, RouteTable | None]] = {}
+        self._suspensions: dict[str, int] = {}
+        """The sequence number of each app's latest suspension that is not published yet."""
+        self._forced: set[str] = set()
+        self._overtaking: asyncio.TimerHandle | None = None
+
+    @property
+    def idle(self) -> bool:
+        """Whether all submitted changes are published."""
+        return not self._unfinished
+
+    @property
+    def next_sequence(self) -> int:
+        """The sequence number that the next `submit` gives its change."""
+        return self._next_sequence
+
+    def has_published(self, sequence: int) -> bool:
+        """Return whether all changes up to a sequence number are published."""
+        submitted = sequence < self._next_sequence
+        return submitted and all(batch.oldest > sequence for batch in self._unfinished)
+
+    def stage(self, changes: Mapping[str, Update | None]) -> None:
+        """Add updates to the next change, by id. None removes an app or a domain."""
+        for changed_id, update in changes.items():
+            if not self.loaded:
+                self._take(changed_id, self._compile(changed_id, update))
+                continue
+            lane = self._lane(changed_id, update)
+            batch = self._staged.get(lane)
+            if batch is None:
+                batch = _Batch(oldest=self._next_sequence, newest=self._next_sequence, keys={lane})
+                self._staged[lane] = batch
+            batch.updates[changed_id] = update
+            batch.keys.update(self._keys(changed_id, update))
+            self._staged_by_id[changed_id] = batch
+            if isinstance(update, AppUpdate) and update.policy.state is AppState.SUSPENDED:
+                self._suspensions[changed_id] = self._next_sequence
+
+    def submit(self, linked: Iterable[Collection[str]]) -> None:
+        """Queue the staged change. Each group of ids in `linked` is published together."""
+        sequence = self._next_sequence
+        self._next_sequence += 1
+        if not self.loaded or (self.idle and not self._staged):
+            self.loaded = True
+            self._target.publish_apps()
+            return
+        if self.idle:
+            self._busy_seconds = 0.0
+        for number, ids in enumerate(linked):
+            for batch in {self._staged_by_id[one] for one in ids if one in self._staged_by_id}:
+                batch.keys.add(f"\0link {sequence} {number}")
+        queued = [self._enqueue(batch) for batch in self._staged.values()]
+        self._staged = {}
+        self._staged_by_id = {}
+        for batch in dict.fromkeys(queued):
+            if batch in self._unfinished:  # otherwise it has been merged into a later one
+                self._start_if_free(batch)
+        if self._suspensions and self._overtaking is None:
+            loop = asyncio.get_running_loop()
+            self._overtaking = loop.call_later(_OVERTAKE_SECONDS, self._overtake)
+
+    def stop(self) -> None:
+        """Abandon all changes that are not published."""
+        self._waiting = _DisjointBatches()
+        for work in (*self._tasks, self._overtaking):
+            if work is not None:
+                work.cancel()
+
+    # ---- ordering ----
+
+    def _lane(self, changed_id: str, update: Update | None) -> str:
+        """Return the key that groups staged updates into batches."""
+        if isinstance(update, PlatformUpdate):
+            # A guard may move between the platform's plugins and any app's rules.
+            return _EVERYTHING
+        app = update or self._table.registration(changed_id)
+        return _tenant_key(app) if isinstance(app, AppUpdate) else changed_id
+
+    def _keys(self, changed_id: str, update: Update | None) -> Iterable[str]:
+        yield domain_of(changed_id) or changed_id
+        if isinstance(update, DomainUpdate):
+            yield update.app_id
+        elif isinstance(update, AppUpdate):
+            yield from (name.decode() for name in (update.label, *update.hostnames) if name)
+            if (before := self._table.registration(changed_id)) is not None:
+                yield _tenant_key(before)
+
+    def _enqueue(self, batch: _Batch) -> _Batch:
+        """Merge a batch with the waiting batches that it overlaps, and return the result."""
+        earlier = sorted(self._waiting.overlapping(batch), key=lambda one: -len(one.keys))
+        merged, *others = *earlier, batch
+        if merged is batch:
+            self._waiting.add(batch, batch.keys)
+            self._unfinished.add(batch)
+        for other in others:
+            merged.updates.update(other.updates)
+            merged.keys.update(other.keys)
+            merged.oldest = min(merged.oldest, other.oldest)
+            self._waiting.add(merged, other.keys)
+            self._unfinished.discard(other)
+        merged.newest = batch.newest
+        return merged
+
+    def _start_if_free(self, batch: _Batch) -> None:
+        if not self._running.overlapping(batch):
+            self._waiting.remove(batch)
+            self._running.add(batch, batch.keys)
+            task = asyncio.create_task(self._run(batch), name="apply change")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    # ---- applying ----
+
+    async def _run(self, batch: _Batch) -> None:
+        try:
+            for changed_id, update in batch.updates.items():
+                batch.updates[changed_id] = await self._compile_in_turn(changed_id, update)
+            # The table has one draft, so the turn lasts until the batch is published.
+            async with self._turn:
+                for changed_id, update in batch.updates.items():
+                    await self._pause_if_due()
+                    began = time.monotonic()
+                    self._take(changed_id, update)
+                    self._busy_seconds += time.monotonic() - began
+                self._target.publish_apps()
+                self._end_suspensions(batch)
+        finally:
+            self._running.remove(batch)
+            self._unfinished.remove(batch)
+            for following in self._waiting.overlapping(batch):
+                self._start_if_free(following)
+
+    async def _compile_in_turn(self, changed_id: str, update: Update | None) -> Update | None:
+        if not isinstance(update, AppUpdate) or update.rules is None:
+            return self._compile(changed_id, update)
+        async with self._turn:
+            await self._pause_if_due()
+            began = time.monotonic()
+            quick = len(update.rules) <= _LONG_RULES or self._is_compiled(update)
+            compiled = self._compile(changed_id, update) if quick else None
+            self._busy_seconds += time.monotonic() - began
+        return compiled or await self._executor.run(self._compile, changed_id, update)
+
+    async def _pause_if_due(self) -> None:
+        if self._busy_seconds >= SLICE_SECONDS:
+            pause = min(self._busy_seconds, _MAX_PAUSE_SECONDS)
+            self._busy_seconds = 0.0
+            await asyncio.sleep(pause)
+
+    def _is_compiled(self, update: AppUpdate) -> bool:
+        cached = self._compiled.get(update.app_id)
+        return cached is not None and cached[0] == _fingerprint(update)
+
+    def _compile(self, changed_id: str, update: Update | None) -> Update | None:
+        """Return an update with its rules in its policy. Unchanged rules are not compiled again."""
+        if not isinstance(update, AppUpdate) or update.rules is None:
+            self._compiled.pop(changed_id, None)
+            return update
+        fingerprint = _fingerprint(update)
+        cached = self._compiled.get(changed_id)
+        if cached is None or cached[0] != fingerprint:
+            cached = fingerprint, ruled(update, self._vault).policy.rules
+            self._compiled[changed_id] = cached
+        return replace(update, policy=replace(update.policy, rules=cached[1]), rules=None)
+
+    def _take(self, changed_id: str, update: Update | None) -> None:
+        if update is None:
+            self._target.take_apps((), (changed_id,))
+        else:
+            self._target.take_apps((update,), ())
+
+    # ---- suspensions ----
+
+    def _overtake(self) -> None:
+        self._overtaking = None
+        if late := self._suspensions.keys() - self._forced:
+            self._forced |= late
+            self._target.force_suspended(late, forced=True)
+
+    def _end_suspensions(self, batch: _Batch) -> None:
+        """Leave it to the registrations that a batch has published whether apps are suspended."""
+        pending = self._suspensions.keys() & batch.updates.keys()
+        published = {app_id for app_id in pending if self._suspensions[app_id] <= batch.newest}
+        for app_id in published:
+            del self._suspensions[app_id]
+        if released := published & self._forced:
+            self._forced -= released
+            self._target.force_suspended(released, forced=False)
+
+
+def _tenant_key(app: AppUpdate) -> str:
+    return f"\0tenant {app.tenant}"
+
+
+def _fingerprint(app: AppUpdate) -> object:
+    """Return a value that is equal for updates whose rules compile to the same table."""
+    return blake2b(app.rules or b"").digest(), app.secrets, app.tenant

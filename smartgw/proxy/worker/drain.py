@@ -1,0 +1,187 @@
+"""Decides the steps of a drain, so that no request is lost, and when each is due (contract 11.1).
+
+The order is: report not ready, stop accepting, finish requests, close WebSockets, finish streams.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from enum import StrEnum
+
+from smartgw.base.readiness import Phase
+from smartgw.base.settings.processes import ProcessesConfig
+from smartgw_hosts.tasks import end
+
+LEAVING_SECONDS = 2.0
+"""Of the time to drain, how much is left to those who are told to go away (at most a fifth)."""
+SETTLE_SECONDS = 0.2
+"""After the last accept a connection may be taken but not counted yet."""
+
+
+class DrainStep(StrEnum):
+    """A step of a drain.
+
+    RETIRE: responses close their connection. STOP: accept no connections. RELEASE: close the
+    listening sockets. SEND_AWAY: close idle connections and WebSockets. CUT_SHORT: abort all but
+    streams and calls of models. CUT: abort the rest. RESUME: accept again.
+    """
+
+    RETIRE = "retire"
+    STOP = "stop"
+    RELEASE = "release"
+    SEND_AWAY = "send_away"
+    CUT_SHORT = "cut_short"
+    CUT = "cut"
+    RESUME = "resume"
+
+    @property
+    def told(self) -> str:
+        """The description of the step for the log."""
+        return _TOLD[self]
+
+
+_TOLD = {
+    DrainStep.RETIRE: "not ready any more; each answer ends its connection",
+    DrainStep.STOP: "accepting no more connections; finishing what is in flight",
+    DrainStep.RELEASE: "the listening sockets are let go",
+    DrainStep.SEND_AWAY: "closing idle connections and WebSockets",
+    DrainStep.CUT_SHORT: "ending what is still open, but for streams and calls of models",
+    DrainStep.CUT: "ending what is still open",
+    DrainStep.RESUME: "in use again",
+}
+
+
+class Drain:
+    """The state of a drain. Times are monotonic seconds.
+
+    Attributes:
+        phase: the present phase.
+        final: the process ends after the drain, which cannot be undone.
+    """
+
+    __slots__ = ("_deadline", "_stopped_at", "_times", "final", "phase")
+
+    def __init__(self, times: ProcessesConfig) -> None:
+        self._times = times
+        self._deadline = 0.0
+        self._stopped_at = 0.0
+        self.phase = Phase.SERVING
+        self.final = False
+
+    def begin(self, now: float, *, wait: bool = True, final: bool = False) -> list[DrainStep]:
+        """Start a drain. With `wait`, report not ready first, so that load balancers notice.
+
+        During a drain, this can only make it final or end the wait.
+        """
+        steps: list[DrainStep] = []
+        if final and not self.final and self.phase not in (Phase.SERVING, Phase.UNREADY):
+            steps.append(DrainStep.RELEASE)
+        self.final = self.final or final
+        if self.phase is Phase.SERVING:
+            self.phase = Phase.UNREADY
+            self._deadline = now + self._times.unready_wait
+            steps.append(DrainStep.RETIRE)
+        if self.phase is Phase.UNREADY and not wait:
+            self._deadline = now
+        return steps + self.tick(now, 1)
+
+    def undo(self) -> list[DrainStep]:
+        """End the drain and serve again, unless it is final."""
+        if self.final or self.phase is Phase.SERVING:
+            return []
+        self.phase = Phase.SERVING
+        return [DrainStep.RESUME]
+
+    def tick(self, now: float, connections: int) -> list[DrainStep]:
+        """Return the steps that are due. `connections` is the number of open client connections."""
+        steps: list[DrainStep] = []
+        if self.phase is Phase.UNREADY and now >= self._deadline:
+            self.phase = Phase.DRAINING
+            self._stopped_at, self._deadline = now, now + self._times.drain
+            steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
+        if self.phase in (Phase.DRAINING, Phase.LEAVING):
+            last = self._stopped_at + max(self._times.drain, self._times.drain_streams)
+            if not connections and now >= self._stopped_at + SETTLE_SECONDS:
+                self.phase = Phase.DRAINED
+            elif now >= last:
+                self.phase = Phase.DRAINED
+                steps.append(DrainStep.CUT)
+            elif now >= self._deadline:
+                self.phase, self._deadline = Phase.LEAVING, last
+                steps.append(DrainStep.CUT_SHORT)
+            elif self.phase is Phase.DRAINING and now >= self._deadline - min(
+                LEAVING_SECONDS, self._times.drain / 5
+            ):
+                self.phase = Phase.LEAVING
+                steps.append(DrainStep.SEND_AWAY)
+        return steps
+
+
+TICK_SECONDS = 0.1
+
+
+class DrainController:
+    """Runs a drain.
+
+    `order` runs a step, `connections` returns the number of open client connections.
+
+    Attributes:
+        ended: set after a final drain.
+    """
+
+    def __init__(
+        self,
+        times: ProcessesConfig,
+        order: Callable[[DrainStep], Awaitable[None]],
+        connections: Callable[[], Awaitable[int]],
+    ) -> None:
+        self._drain = Drain(times)
+        self._order = order
+        self._connections = connections
+        self._lock = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self.ended = asyncio.Event()
+
+    @property
+    def phase(self) -> Phase:
+        """The present phase."""
+        return self._drain.phase
+
+    @property
+    def final(self) -> bool:
+        """Whether the process ends after the drain."""
+        return self._drain.final
+
+    def configure(self, times: ProcessesConfig) -> None:
+        """Change the times for the next drain."""
+        if self.phase is Phase.SERVING:
+            self._drain = Drain(times)
+
+    async def begin(self, *, wait: bool = True, final: bool = False) -> None:
+        """Start a drain, and run the first steps. See `Drain.begin`."""
+        now = asyncio.get_running_loop().time()
+        await self._do(self._drain.begin(now, wait=wait, final=final))
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._tick(), name="drain")
+
+    async def undo(self) -> bool:
+        """End the drain and serve again. Return False if it is final."""
+        await self._do(self._drain.undo())
+        return self.phase is Phase.SERVING
+
+    async def stop(self) -> None:
+        """Stop the timer."""
+        await end(self._task)
+
+    async def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self.phase not in (Phase.SERVING, Phase.DRAINED):
+            await asyncio.sleep(TICK_SECONDS)
+            connections = await self._connections()
+            await self._do(self._drain.tick(loop.time(), connections))
+        if self.phase is Phase.DRAINED and self.final:
+            self.ended.set()
+
+    async def _do(self, steps: Iterable[DrainStep]) -> None:
+        async with self._lock:
+            for step in steps:
+                await self._order(step)

@@ -1,1 +1,0 @@
-"""The decisions of a rollout. They know neither the shared state nor the bus."""

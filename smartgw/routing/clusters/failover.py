@@ -1,0 +1,545 @@
+"""Decides which cluster gets a request next: failover, circuit breakers and the retry budget
+(contract 5).
+
+The tables below are those of the contract. They take times in monotonic seconds, and return
+attempts.
+"""
+
+import copy
+import hashlib
+from collections import deque
+from collections.abc import Container
+from enum import Enum, IntEnum, auto
+
+from smartgw.routing.clusters.view import ClusterView
+from smartgw_hosts.ownership.clusters import ClusterState
+
+_FAILURES = 5
+"""Consecutive failures that open the circuit breaker of a peer."""
+_SHORTEST_TERM, _LONGEST_TERM = 1.0, 10.0
+# What has no other place to go still tries a peer that is set aside, but never piles up there; nor
+# does one app take all the room, for then its being slow would keep others from finding the peer.
+_FEW, _FEW_OF_ONE = 8, 4
+_RETRY_SHARE, _RETRY_SECONDS, _RETRIES_A_SECOND = 0.2, 10, 10
+_APPS_KEPT = 4_096
+
+
+class Place(IntEnum):
+    """The destination of an attempt. It is a number, because numbers are faster in the tables."""
+
+    LOCAL = auto()
+    OWNER = auto()
+    PEER = auto()
+
+
+class Outcome(IntEnum):
+    """The result of an attempt."""
+
+    ANSWERED = auto()
+    """A response below 500."""
+    FAILED = auto()
+    """A response of 500 and above from the app."""
+    SUSPENDED = auto()
+    """The app is suspended or retired there (contract 3.4)."""
+    MISPLACED = auto()
+    """A host refused with 421, and did nothing (contract 4.8)."""
+    NOTHING = auto()
+    """No host or gateway to try."""
+    REFUSED = auto()
+    """No connection, or a timeout while connecting. Nothing was sent."""
+    BROKEN = auto()
+    """The connection broke, or the response was malformed."""
+    SILENT = auto()
+    """The request was sent, but the host or peer no longer responds to anything (contract 5.1)."""
+    TIMED_OUT = auto()
+    """No response in time, although the host or peer responds to checks."""
+
+
+class NextAction(Enum):
+    """What the router does after an attempt."""
+
+    RETURN = auto()
+    """Return this response to the client."""
+    NEXT = auto()
+    """Try the next cluster. If none is left, report the first failure."""
+    END = auto()
+    """Report this failure, without trying another cluster."""
+    FOLLOW = auto()
+    """Try the owner according to the newest list, once."""
+
+
+_FAILURE = (
+    *(Outcome.NOTHING, Outcome.REFUSED, Outcome.BROKEN),
+    *(Outcome.SILENT, Outcome.TIMED_OUT),
+)
+_IS_AN_ANSWER = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
+_NOBODY_IS_ASKED = {Outcome.SUSPENDED: NextAction.RETURN}
+_ASK_ANOTHER = dict.fromkeys(_FAILURE, NextAction.NEXT)
+# It may have been done there; only the client knows whether twice is harmful.
+_NEVER_TWICE = dict.fromkeys(_FAILURE, NextAction.END)
+# A forward travels one hop, so its 421 is not followed.
+_ONE_HOP = {Outcome.MISPLACED: NextAction.END}
+_PROVES_NOTHING_DONE = {Outcome.MISPLACED: NextAction.FOLLOW}
+
+READ: dict[Place, dict[Outcome, NextAction]] = {
+    Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _PROVES_NOTHING_DONE,
+    Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _ONE_HOP,
+    # Another cluster may do better than a peer that was asked in need only.
+    Place.PEER: _IS_AN_ANSWER
+    | {Outcome.FAILED: NextAction.NEXT, Outcome.MISPLACED: NextAction.NEXT}
+    | _NOBODY_IS_ASKED
+    | _ASK_ANOTHER,
+}
+"""The next action for GET, HEAD and OPTIONS: the table of contract 5."""
+WRITE: dict[Place, dict[Outcome, NextAction]] = {
+    Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _PROVES_NOTHING_DONE,
+    Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP,
+}
+"""The next action for all other methods. Of all peers, only the owner gets a write."""
+_NOT_BEGUN = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
+_OWNERLESS = _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP | _NOT_BEGUN
+OWNERLESS_WRITE: dict[Place, dict[Outcome, NextAction]] = {
+    Place.LOCAL: _OWNERLESS,
+    Place.PEER: _OWNERLESS,
+}
+"""The next action for writes to apps without an owner (contract 13.17). Any peer gets those that no
+host has begun."""
+
+
+class Attempt:
+    """An attempt at one cluster.
+
+    Immutable, but not a dataclass: one is created for each forwarded request.
+    """
+
+    __slots__ = ("cluster", "place")
+
+    def __init__(self, place: Place, cluster: str) -> None:
+        self.place = place
+        self.cluster = cluster
+
+
+def owner_elsewhere(view: ClusterView, app_id: str) -> str | None:
+    """Return the cluster that owns the app, or None if it is this one (contract 4.2, 4.4)."""
+    clusters = view.clusters
+    if clusters is None or not clusters.affinity:
+        return None
+    owner = clusters.owner(app_id)
+    return None if owner == view.own_id else owner
+
+
+class Breaker:
+    """The circuit breaker of one peer.
+
+    When it is open, one trial request passes after a delay. A failed trial doubles the delay. Any
+    response closes it. A slow app does not open it.
+    """
+
+    __slots__ = (
+        "_deadline",
+        "_era",
+        "_failures",
+        "_few",
+        "_few_of",
+        "_on_trial",
+        "_term",
+    )
+
+    def __init__(self) -> None:
+        self._failures = 0
+        self._deadline: float | None = None
+        self._term = _SHORTEST_TERM
+        self._on_trial = False
+        self._few = 0
+        self._few_of: dict[str, int] = {}
+        # Counts openings and closings, so that what began before one says nothing after it.
+        self._era = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the breaker is open."""
+        return self._deadline is not None
+
+    def admits(self, now: float) -> bool:
+        """Return whether a request may go to this peer, if it could also go elsewhere."""
+        return self._deadline is None or (now >= self._deadline and not self._on_trial)
+
+    def admits_few(self, app_id: str) -> bool:
+        """Return whether a request may go to this peer, if it could not go elsewhere."""
+        if self._deadline is None:
+            return True
+        return self._few < _FEW and self._few_of.get(app_id, 0) < _FEW_OF_ONE
+
+    def begin(self, now: float, app_id: str) -> int:
+        """Record the start of a request. Pass the result to `end`."""
+        if self._deadline is not None:
+            self._few += 1
+            self._few_of[app_id] = self._few_of.get(app_id, 0) + 1
+            self._on_trial = self._on_trial or now >= self._deadline
+        return self._era
+
+    def end(self, era: int, now: float, app_id: str, outcome: Outcome | None, spoke: bool) -> bool:
+        """Record the end of a request. Return whether the breaker is open now.
+
+        `outcome` None: the client left. `spoke`: the peer's gateway responded, possibly with an
+        error.
+        """
+        same = era == self._era
+        if same and self._deadline is not None:
+            self._few -= 1
+            self._few_of[app_id] -= 1
+        if spoke:
+            self.heard()
+        elif same and (outcome is None or outcome is Outcome.TIMED_OUT):
+            self._on_trial = False
+        elif same:
+            return self._failed(now)
+        return False
+
+    def heard(self) -> None:
+        """Record a response of the peer's gateway."""
+        self._failures = 0
+        if self._deadline is not None:
+            self._deadline = None
+            self._term = _SHORTEST_TERM
+            self._change()
+
+    def _failed(self, now: float) -> bool:
+        self._failures += 1
+        if self._deadline is None:
+            if self._failures < _FAILURES:
+                return False
+            self._deadline = now + self._term
+            self._change()
+            return True
+        if self._on_trial:
+            self._term = min(2 * self._term, _LONGEST_TERM)
+            self._deadline = now + self._term
+            self._change()
+        return False
+
+    def _change(self) -> None:
+        self._era += 1
+        self._few = 0
+        self._few_of.clear()
+        self._on_trial = False
+
+
+class RetryBudget:
+    """Limits the retries of an app, so that a dead cluster does not double the traffic.
+
+    A request that moves to another host before anything was sent is no retry.
+    """
+
+    __slots__ = ("_edge", "_past", "_retries", "_second", "_traffic")
+
+    def __init__(self) -> None:
+        self._past: deque[tuple[int, int, int]] = deque()
+        self._second = 0
+        self._edge = 0.0
+        self._traffic = 0
+        self._retries = 0
+
+    def count(self, now: float) -> None:
+        """Count a request."""
+        if now >= self._edge:
+            self._roll(now)
+        self._traffic += 1
+
+    def has(self, now: float) -> bool:
+        """Return whether one more retry is allowed."""
+        if now >= self._edge:
+            self._roll(now)
+        if self._retries < _RETRIES_A_SECOND:
+            return True
+        traffic = self._traffic + sum(second[1] for second in self._past)
+        retries = self._retries + sum(second[2] for second in self._past)
+        return retries < max(_RETRY_SHARE * traffic, _RETRIES_A_SECOND * _RETRY_SECONDS)
+
+    def take(self, now: float) -> bool:
+        """Use one retry. Return whether it is allowed."""
+        if not self.has(now):
+            return False
+        self._retries += 1
+        return True
+
+    def _roll(self, now: float) -> None:
+        """Start a new interval of a second if the last one is over."""
+        if self._traffic or self._retries:
+            self._past.append((self._second, self._traffic, self._retries))
+        self._second = int(now)
+        self._edge = self._second + 1.0
+        self._traffic = self._retries = 0
+        while self._past and self._past[0][0] <= self._second - _RETRY_SECONDS:
+            self._past.popleft()
+
+
+class Failover:
+    """The state that requests share: the breakers of peers, and each app's retry budget, owner
+    and peer order.
+    """
+
+    def __init__(self) -> None:
+        self._budgets: dict[str, RetryBudget] = {}
+        self._breakers: dict[str, Breaker] = {}
+        self._orders: dict[str, tuple[str, ...]] = {}
+        self._owners: dict[str, str] = {}
+        self._ordered: ClusterView | None = None
+
+    def budget(self, app_id: str) -> RetryBudget:
+        """Return the retry budget of an app."""
+        budget = self._budgets.get(app_id)
+        if budget is None:
+            if len(self._budgets) >= _APPS_KEPT:
+                self._budgets.clear()
+            budget = self._budgets[app_id] = RetryBudget()
+        return budget
+
+    def breaker(self, cluster: str) -> Breaker:
+        """Return the circuit breaker of a peer."""
+        breaker = self._breakers.get(cluster)
+        if breaker is None:
+            breaker = self._breakers[cluster] = Breaker()
+        return breaker
+
+    def keep(self, view: ClusterView) -> None:
+        """Remove the state of clusters that are no longer peers."""
+        self._breakers = {n: one for n, one in self._breakers.items() if n in view.peers}
+
+    def apart(self) -> "Failover":
+        """Return a copy for `explain`. Changes to it do not affect requests."""
+        other = Failover()
+        other._breakers = copy.deepcopy(self._breakers)
+        other._orders, other._ordered = dict(self._orders), self._ordered
+        return other
+
+    def aside(self) -> tuple[str, ...]:
+        """Return the peers with an open circuit breaker, sorted."""
+        return tuple(sorted(name for name, one in self._breakers.items() if one.is_open))
+
+    def _follow(self, view: ClusterView) -> None:
+        if view is not self._ordered:
+            self._ordered = view
+            self._orders.clear()
+            self._owners.clear()
+            self.keep(view)
+
+    def owner(self, view: ClusterView, app_id: str) -> str | None:
+        """Return the result of `owner_elsewhere`, which each request needs."""
+        self._follow(view)
+        owner = self._owners.get(app_id)
+        if owner is None:
+            if len(self._owners) >= _APPS_KEPT:
+                self._owners.clear()
+            owner = self._owners[app_id] = owner_elsewhere(view, app_id) or ""
+        return owner or None
+
+    def order(self, view: ClusterView, app_id: str) -> tuple[str, ...]:
+        """Return the peers in the order in which an app's requests try them (contract 5.2).
+
+        This is rendezvous hashing. Each app has its own order, so the load of a dead cluster
+        spreads. A new or removed cluster does not change the order of the others. Draining clusters
+        come last.
+        """
+        self._follow(view)
+        order = self._orders.get(app_id)
+        if order is None:
+            app = app_id.encode()
+            app = len(app).to_bytes(4, "big") + app
+
+            def rank(cluster: str) -> tuple[bool, bytes]:
+                score = hashlib.blake2b(app + cluster.encode(), digest_size=8).digest()
+                return view.peers[cluster].state is not ClusterState.DRAINING, score
+
+            order = tuple(sorted(view.peers, key=rank, reverse=True))
+            if len(self._orders) >= _APPS_KEPT:
+                self._orders.clear()
+            self._orders[app_id] = order
+        return order
+
+
+class RetryPlan:
+    """The attempts of one request at several clusters.
+
+    Attributes:
+        attempt: the present attempt, None before the first.
+        made: number of attempts so far, including those before this plan.
+        intended: the cluster that should serve the request.
+        under_way: the present attempt is at a peer, and has not ended.
+    """
+
+    __slots__ = (
+        "_app",
+        "_aside",
+        "_deadline",
+        "_era",
+        "_failover",
+        "_followed",
+        "_local",
+        "_queue",
+        "_skipped",
+        "_table",
+        "_view",
+        "attempt",
+        "intended",
+        "made",
+        "under_way",
+    )
+
+    def __init__(
+        self,
+        failover: Failover,
+        view: ClusterView,
+        app_id: str,
+        *,
+        read: bool,
+        owned: bool = True,
+        skipped: Container[str] = (),
+    ) -> None:
+        """Start a plan without any attempt.
+
+        Args:
+            read: the method is GET, HEAD or OPTIONS.
+            owned: one cluster owns the app.
+            skipped: peers that are not tried.
+        """
+        self._skipped = skipped
+        self._failover = failover
+        self._view = view
+        self._app = app_id
+        self._table = READ if read else WRITE if owned else OWNERLESS_WRITE
+        self._deadline = 0.0
+        self._local = False
+        # Made when the first attempt has failed, which is rare.
+        self._queue: deque[tuple[Place, str]] | None = None
+        self._aside: list[tuple[Place, str]] = []
+        self._followed = False
+        self.under_way = False
+        self._era = 0
+        self.attempt: Attempt | None = None
+        self.made = 0
+        self.intended = view.own_id
+
+    def to_owner(self, owner: str, deadline: float, now: float, *, local: bool) -> Attempt | None:
+        """Return the first attempt, or None if no cluster may be tried.
+
+        It goes to the owner, or elsewhere if the owner's breaker is open. `local`: a host here
+        serves the app too.
+        """
+        self.intended = owner
+        self._deadline = deadline
+        self._local = local
+        if self._failover.breaker(owner).admits(now):
+            return self._begin(Place.OWNER, owner, now)
+        self._aside.append((Place.OWNER, owner))
+        return self.next(now)
+
+    def only_at(self, peer: str, deadline: float, now: float) -> Attempt | None:
+        """Return the one attempt of a request that no other cluster can serve, or None."""
+        self._queue = deque()
+        return self.to_owner(peer, deadline, now, local=False)
+
+    def after_local(self, deadline: float, *, made: bool) -> None:
+        """Start the plan after the local hosts failed. `made`: there was a local host to try."""
+        self._deadline = deadline
+        self.attempt = Attempt(Place.LOCAL, self._view.own_id)
+        self.made = int(made)
+
+    def _others(self) -> deque[tuple[Place, str]]:
+        """Return the clusters that have not been tried, in order."""
+        queue = self._queue
+        if queue is None:
+            queue = self._queue = deque()
+            if self._table is not WRITE and self._view.failover:
+                if self._local:
+                    queue.append((Place.LOCAL, self._view.own_id))
+                order = self._failover.order(self._view, self._app)
+                for name in order:
+                    if name != self.intended and name not in self._skipped:
+                        queue.append((Place.PEER, name))
+        return queue
+
+    def then(self, outcome: Outcome) -> NextAction:
+        """Return the next action after this outcome of the present attempt."""
+        assert self.attempt is not None
+        return self._table[self.attempt.place][outcome]
+
+    def others(self, now: float, *, again: bool, sent: bool) -> bool:
+        """Return whether `next` would return an attempt. The arguments are the same."""
+        if now >= self._deadline or not again:
+            return False
+        if sent and not self._failover.budget(self._app).has(now):
+            return False
+        return any(self._admitted(place, name, now) for place, name in self._others())
+
+    def next(self, now: float, *, again: bool = True, sent: bool = False) -> Attempt | None:
+        """Return the next attempt, or None. Call `end` for the last one first.
+
+        `again`: the whole request is still available. `sent`: a part of it was sent.
+        """
+        if (
+            now >= self._deadline
+            or (self.made and not again)
+            or not (self._others() or self._aside)
+        ):
+            return None
+        chosen = self._choose(now)
+        if chosen is None or (sent and not self._failover.budget(self._app).take(now)):
+            return None
+        return self._begin(*chosen, now)
+
+    def follow(self, view: ClusterView, deadline: float, now: float) -> Attempt | None:
+        """Return an attempt at the app's new owner after a 421, or None (contract 4.8).
+
+        `view` is the newest list of clusters. A request follows only one 421.
+        """
+        owner = view.owner(self._app)
+        if self._followed or owner is None or owner not in view.peers or now >= deadline:
+            return None
+        if not self._failover.breaker(owner).admits_few(self._app):
+            return None
+        self._followed = True
+        self._queue = deque()
+        self._aside.clear()
+        self._view = view
+        self._deadline = deadline
+        self.intended = owner
+        return self._begin(Place.OWNER, owner, now)
+
+    def end(self, outcome: Outcome | None, now: float, *, spoke: bool) -> bool:
+        """End the present attempt. Return whether the breaker of its cluster is open now.
+
+        `outcome` None: the client left. `spoke`: the peer's gateway responded, possibly with an
+        error. Further calls for the same attempt do nothing.
+        """
+        attempt, under_way = self.attempt, self.under_way
+        self.under_way = False
+        if attempt is None or not under_way:
+            return False
+        breaker = self._failover.breaker(attempt.cluster)
+        return breaker.end(self._era, now, self._app, outcome, spoke)
+
+    def _admitted(self, place: Place, cluster: str, now: float) -> bool:
+        return place is Place.LOCAL or self._failover.breaker(cluster).admits(now)
+
+    def _choose(self, now: float) -> tuple[Place, str] | None:
+        queue = self._others()
+        while queue:
+            place, cluster = queue.popleft()
+            if self._admitted(place, cluster, now):
+                return place, cluster
+            self._aside.append((place, cluster))
+        # A peer that is set aside is better than nobody.
+        while self._aside:
+            place, cluster = self._aside.pop(0)
+            if self._failover.breaker(cluster).admits_few(self._app):
+                return place, cluster
+        return None
+
+    def _begin(self, place: Place, cluster: str, now: float) -> Attempt:
+        self.made += 1
+        if place is not Place.LOCAL:
+            self._era = self._failover.breaker(cluster).begin(now, self._app)
+            self.under_way = True
+        self.attempt = Attempt(place, cluster)
+        return self.attempt

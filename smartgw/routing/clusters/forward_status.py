@@ -1,0 +1,87 @@
+"""The response field that tells a forwarding gateway about failures (4.6, 4.7).
+
+`x-smartgw-answer` says that the response is an error of the gateway and not of the app, how much of
+the request was sent, and the gateway's epoch if it differs. Hosts and clients never see it.
+"""
+
+import re
+from dataclasses import dataclass
+
+from smartgw.base.errors import Reason
+
+_VALUE = re.compile(
+    rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)|(declined))(?:; |\Z))?"
+    rb"(?:epoch=([0-9a-f]{16}|none))?"
+)
+_FAILURE = (502, 503, 504)
+"""Statuses of the gateway that mean that this cluster could not serve the request (contract
+4.7)."""
+# A reason of a later version than ours.
+_UNKNOWN = {503: Reason.NO_UPSTREAM, 504: Reason.UPSTREAM_TIMEOUT}
+
+
+@dataclass(frozen=True, slots=True)
+class ForwardStatus:
+    """The parsed field.
+
+    Attributes:
+        failed: why the gateway could not serve the request, None for a response of the app.
+        sent: how much of the request was sent to a host, as in `x-smartgw-request-sent`.
+        other_epoch: the gateway has a list of clusters with another epoch than the sender.
+        declined: a model server declined the call, which cost nothing and may go elsewhere (13.27).
+    """
+
+    failed: Reason | None
+    sent: bytes
+    other_epoch: bool
+    declined: bool = False
+
+
+NOTHING = ForwardStatus(None, b"", False)
+_ENDS_LINK = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
+
+
+def line(
+    reason: Reason | None,
+    status: int,
+    sent: bytes,
+    other_epoch: str | None,
+    *,
+    declined: bool = False,
+) -> bytes | None:
+    """Return the field line for a response to a forwarded request, or None if it is not needed.
+
+    Args:
+        reason: the reason of an error response of this gateway, else None.
+        other_epoch: our epoch if it differs from the sender's: 16 hex digits, or `none`.
+        declined: see `ForwardStatus`.
+    """
+    parts = []
+    # A catalog reports full hosts as 429.
+    if reason is not None and (status in _FAILURE or reason is Reason.SATURATED):
+        parts.append(b"failed=%b; sent=%b" % (reason.value.encode(), sent))
+    elif declined and reason is None:
+        parts.append(b"declined")
+    if other_epoch is not None:
+        parts.append(b"epoch=" + other_epoch.encode())
+    return b"x-smartgw-answer: " + b"; ".join(parts) if parts else None
+
+
+def ends_link(value: bytes) -> bool:
+    """Return whether the gateway accepts no more requests on this connection."""
+    return value.startswith(_ENDS_LINK)
+
+
+def parse(value: bytes | None, status: int) -> ForwardStatus:
+    """Parse the value of the field. `value` is None if the response has none."""
+    match = None if value is None else _VALUE.fullmatch(value)
+    if match is None:
+        return NOTHING
+    name, sent, declined, epoch = match.groups()
+    failed = None
+    if name is not None:
+        try:
+            failed = Reason(name.decode())
+        except ValueError:
+            failed = _UNKNOWN.get(status, Reason.UPSTREAM_REFUSED)
+    return ForwardStatus(failed, sent or b"", epoch is not None, declined is not None)

@@ -1,0 +1,545 @@
+"""Forward tokens: sign and verify forwarded requests between clusters (4.5).
+
+docs/forwarding.md describes the scheme and its protection.
+"""
+
+import binascii
+import hashlib
+import hmac
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from struct import Struct
+from typing import Final
+
+from smartgw.routing.consumer import Consumer, ConsumerKind
+from smartgw.routing.rules.document import MAX_WITHOUT, Glob, SomeHosts
+from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id, check_id
+
+NONCE_BYTES: Final = 16
+"""Length of both nonces of a peer connection."""
+TAG_BYTES: Final = 16
+KEY_ID_BYTES: Final = 8
+MAX_AGE_MS: Final = 30_000
+"""Maximum difference between a token's time and our clock (contract 4.5)."""
+MAX_REMAINING_MS: Final = (1 << 32) - 1
+MAX_COUNTER: Final = (1 << 64) - 1
+
+_PLAIN: Final = 1
+_CHOSEN: Final = 2
+_CALLED: Final = 3
+"""Versions of a token. The second also says which hosts are asked, the third who calls. Only routes
+and apps that are not for everybody need them, so gateways that know only the first still serve all
+others."""
+_CONTEXT = b"smartgw/forward-key/v1"
+# Uses of one key, kept apart by BLAKE2's personalisation.
+_FOR_MARKS, _FOR_LINKS = b"smartgw-mark", b"smartgw-link"
+# A mark is: version, key id; then how the request came, which is the same for many (kind, scheme,
+# epoch); numbers of its own; and who asks for what (client, audience, app, and the version and
+# region of the chosen hosts and of those that are left out), each with its length.
+_KEY = Struct(">B8s")
+_HOW = Struct(">BB8s")
+_NUMBERS = Struct(">QIQ")
+_HOW_AT: Final[int] = _KEY.size
+_NUMBERS_AT: Final[int] = _HOW_AT + _HOW.size
+_WHO_AT: Final[int] = _NUMBERS_AT + _NUMBERS.size
+# Compiled code would look these up at each call.
+_pack_numbers: Final = _NUMBERS.pack
+_unpack_numbers: Final = _NUMBERS.unpack_from
+_pack_lengths: Final = Struct(">IIII").pack
+_to_base64: Final = binascii.b2a_base64
+_from_base64: Final = binascii.a2b_base64
+_are_equal: Final = hmac.compare_digest
+_MOST_TEXTS = 2 * (1 + MAX_WITHOUT)
+_CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
+_INSIDE = 128
+"""Of the byte with the kind of consumer: the client may call any app."""
+_MAX_NAME = 1_024
+"""Bytes of a name, an issuer and a role each."""
+_SHORTEST: Final[int] = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
+_MOST_OF_CALLER = 1 + 3 * (2 + _MAX_NAME)
+_MOST_OF_WHO = 1 + 16 + 1 + 64 + 2 + APP_ID_BYTES
+_LONGEST: Final[int] = _WHO_AT + _MOST_OF_WHO + _MOST_OF_CALLER + _MOST_TEXTS * (1 + 64) + TAG_BYTES
+_LAST_OF_ONE: Final = b"AQgw"
+_LAST_OF_TWO: Final = b"AEIMQUYcgkosw048"
+"""The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
+_ANY: Glob = (b"", b"")
+_ALL_HOSTS = SomeHosts()
+"""What a route to another app asks for. One to some hosts of its own app names them."""
+_MAX_VALUE: Final[int] = (_LONGEST + 2) // 3 * 4
+
+
+class TokenKind(StrEnum):
+    """Why a request was forwarded."""
+
+    AFFINITY = "affinity"
+    FAILOVER = "failover"
+
+
+class TokenFault(StrEnum):
+    """Why a forward token is refused (contract 4.5)."""
+
+    SEVERAL = "several"
+    NO_LINK = "no_link"
+    MALFORMED = "malformed"
+    UNKNOWN_KEY = "unknown_key"
+    BAD_TAG = "bad_tag"
+    OTHER_AUDIENCE = "other_audience"
+    STALE = "stale"
+    REPLAYED = "replayed"
+
+
+_KINDS = {1: TokenKind.AFFINITY, 2: TokenKind.FAILOVER}
+_KIND_CODES = {kind: code for code, kind in _KINDS.items()}
+_SCHEMES = {1: b"http", 2: b"https"}
+_SCHEME_CODES = {scheme: code for code, scheme in _SCHEMES.items()}
+
+
+class ForwardToken:
+    """The facts about a forwarded request that its sender signs.
+
+    Immutable, but not a dataclass: one is created for each forwarded request.
+
+    Attributes:
+        sender, audience: ids of the forwarding and of the serving cluster.
+        client: IP address of the original client, in canonical form.
+        scheme: b"http" or b"https", as the client connected.
+        epoch: the sender's epoch, 16 hex digits (contract 4.3).
+        time_ms: time of the signature, Unix milliseconds.
+        remaining_ms: time left until the request's deadline.
+        counter: number of the request on its connection, from 1.
+        hosts: which hosts of the app are asked, if a route has chosen them. None: all, and the
+            hostname leads to the app.
+        consumer: who calls, None if only the address is known.
+        inside: the client may call any app, because it is a part of the platform.
+    """
+
+    __slots__ = (
+        "app_id",
+        "audience",
+        "client",
+        "consumer",
+        "counter",
+        "epoch",
+        "hosts",
+        "inside",
+        "kind",
+        "remaining_ms",
+        "scheme",
+        "sender",
+        "time_ms",
+    )
+
+    def __init__(
+        self,
+        sender: str,
+        audience: str,
+        kind: TokenKind,
+        client: str,
+        scheme: bytes,
+        app_id: str,
+        epoch: str,
+        time_ms: int,
+        remaining_ms: int,
+        counter: int,
+        hosts: SomeHosts | None = None,
+        consumer: Consumer | None = None,
+        inside: bool = False,
+    ) -> None:
+        self.sender = sender
+        self.audience = audience
+        self.kind = kind
+        self.client = client
+        self.scheme = scheme
+        self.app_id = app_id
+        self.epoch = epoch
+        self.time_ms = time_ms
+        self.remaining_ms = remaining_ms
+        self.counter = counter
+        self.hosts = hosts
+        self.consumer = consumer
+        self.inside = inside
+
+    @property
+    def by_route(self) -> bool:
+        """Whether a route of another app leads to this one, so that its own callers do not count
+        (15.9).
+        """
+        return self.hosts == _ALL_HOSTS
+
+
+class PairKey:
+    """The shared secret of two clusters for one direction, derived from one key of each.
+
+    Attributes:
+        key_id: 8 public bytes that identify it.
+        sender, receiver: the clusters' ids.
+    """
+
+    __slots__ = ("_links", "_marks", "key_id", "receiver", "sender")
+
+    def __init__(self, key_id: bytes, sender: str, receiver: str, secret: bytes) -> None:
+        self.key_id = key_id
+        self.sender = sender
+        self.receiver = receiver
+        # Hashes that have taken the key in: half of what a tag costs.
+        self._marks = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_MARKS)
+        self._links = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_LINKS)
+
+    def mark_tag(self, covered: bytes) -> bytes:
+        """Return the authentication tag of a forward token."""
+        tag = self._marks.copy()
+        tag.update(covered)
+        return tag.digest()
+
+    def link_tag(self, sender_nonce: bytes, link_nonce: bytes) -> bytes:
+        """Return the tag by which one end of a new connection proves its cluster's key."""
+        tag = self._links.copy()
+        tag.update(_joined(sender_nonce, link_nonce, b"", b""))
+        return tag.digest()
+
+    def proves_link(self, sender_nonce: bytes, link_nonce: bytes, tag: bytes) -> bool:
+        """Return whether `tag` proves that the other end has its cluster's key."""
+        return _are_equal(self.link_tag(sender_nonce, link_nonce), tag)
+
+
+def pair_key(
+    sender: str, receiver: str, mine: Identity, peer: PublicKey, *, sending: bool
+) -> PairKey:
+    """Derive the shared secret of one direction, which takes about 0.1 ms.
+
+    `sending` is true at the sender. Both ends get the same result.
+    """
+    keys = (mine.public_key, peer) if sending else (peer, mine.public_key)
+    fields = _joined(sender.encode(), keys[0].value, receiver.encode(), keys[1].value)
+    secret = hashlib.blake2b(_CONTEXT + fields, key=mine.agree(peer), digest_size=32).digest()
+    return PairKey(key_id(sender, keys[0], receiver, keys[1]), sender, receiver, secret)
+
+
+def key_id(sender: str, sender_key: PublicKey, receiver: str, receiver_key: PublicKey) -> bytes:
+    """Return the id of a shared secret. It is derived from public data."""
+    fields = _joined(sender.encode(), sender_key.value, receiver.encode(), receiver_key.value)
+    return hashlib.blake2b(_CONTEXT + fields, digest_size=KEY_ID_BYTES).digest()
+
+
+class Keyring:
+    """The shared secrets between this cluster and those on one list of clusters.
+
+    Clusters may have two keys during a key change. Every pair of keys is valid. Secrets are derived
+    on first use.
+    """
+
+    def __init__(
+        self,
+        cluster: str,
+        identities: Sequence[Identity],
+        peers: Mapping[str, Sequence[PublicKey]],
+        before: "Keyring | None" = None,
+    ) -> None:
+        """Args:
+        identities: this cluster's keys, with the key for sending first.
+        peers: the other clusters' keys by id, with the preferred key first.
+        before: the previous ring, whose secrets are reused.
+        """
+        self.cluster = cluster
+        self._to: dict[str, tuple[bytes, ...]] = {}
+        self._from: dict[bytes, tuple[str, Identity, PublicKey]] = {}
+        self._sending: dict[bytes, tuple[str, Identity, PublicKey]] = {}
+        for peer, keys in peers.items():
+            if peer == cluster:
+                continue
+            pairs = [(mine, key) for mine in identities for key in keys]
+            for mine, key in pairs:
+                self._from[key_id(peer, key, cluster, mine.public_key)] = (peer, mine, key)
+            offered = {key_id(cluster, m.public_key, peer, k): (peer, m, k) for m, k in pairs}
+            self._sending.update(offered)
+            self._to[peer] = tuple(offered)
+        self._derived: dict[bytes, PairKey] = {}
+        if before is not None:
+            named = self._from.keys() | self._sending.keys()
+            self._derived = {name: before._derived[name] for name in named & before._derived.keys()}
+
+    def offers(self, peer: str) -> tuple[bytes, ...]:
+        """Return the ids of the secrets for requests to a peer, best first."""
+        return self._to.get(peer, ())
+
+    def sent_under(self, peer: str, name: bytes) -> PairKey | None:
+        """Return the secret with this id for requests to a peer, or None."""
+        if name not in self._to.get(peer, ()):
+            return None
+        return self._key(name, self._sending[name], sending=True)
+
+    def received_under(self, name: bytes) -> PairKey | None:
+        """Return the secret with this id for requests from a peer, or None."""
+        pair = self._from.get(name)
+        return None if pair is None else self._key(name, pair, sending=False)
+
+    def _key(self, name: bytes, pair: tuple[str, Identity, PublicKey], *, sending: bool) -> PairKey:
+        key = self._derived.get(name)
+        if key is None:
+            peer, mine, theirs = pair
+            ends = (self.cluster, peer) if sending else (peer, self.cluster)
+            key = self._derived[name] = pair_key(*ends, mine, theirs, sending=sending)
+        return key
+
+
+class TokenSigner:
+    """Signs the requests on one peer connection."""
+
+    __slots__ = ("_key", "_nonce")
+
+    def __init__(self, key: PairKey, nonce: bytes) -> None:
+        """`nonce` is the one that the receiver chose for this connection."""
+        self._key = key
+        self._nonce = nonce
+
+    def seal(
+        self,
+        kind: TokenKind,
+        scheme: bytes,
+        epoch: str,
+        client: str,
+        app_id: str,
+        time_ms: int,
+        remaining_ms: int,
+        counter: int,
+        method: bytes,
+        authority: bytes,
+        target: bytes,
+        hosts: SomeHosts | None = None,
+        consumer: Consumer | None = None,
+        inside: bool = False,
+    ) -> bytes:
+        """Return the value of `x-smartgw-forward`. For the arguments, see `ForwardToken`.
+
+        Raises ValueError for a value that every receiver would refuse.
+        """
+        if not 0 < counter <= MAX_COUNTER or not 0 <= remaining_ms <= MAX_REMAINING_MS:
+            raise ValueError("mark: its counter or remaining time is out of bounds")
+        version = _PLAIN if hosts is None else _CHOSEN
+        if consumer is not None or inside:
+            version = _CALLED
+        key = self._key
+        how, who = _encoded(version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id)
+        fields = b"%b%b%b" % (how, _pack_numbers(time_ms, remaining_ms, counter), who)
+        if version == _CALLED:
+            fields += _called_by(consumer, inside)
+        if hosts is not None:
+            fields += _which(hosts)
+        tag = key.mark_tag(_joined(method, authority, target, self._nonce) + fields)
+        return _to_base64(fields + tag, newline=False)
+
+
+def verify(
+    value: bytes,
+    keys: Keyring,
+    method: bytes,
+    authority: bytes,
+    target: bytes,
+    nonce: bytes,
+    last_counter: int,
+    now_ms: int,
+) -> ForwardToken | TokenFault:
+    """Return the forward token of a request, or why it is refused.
+
+    Args:
+        value: the value of the field, without surrounding white space.
+        nonce: the nonce of the connection; empty if it is no peer connection.
+        last_counter: counter of the last valid token on this connection, 0 before the first.
+        now_ms: Unix time in ms.
+    """
+    if len(nonce) != NONCE_BYTES:
+        return TokenFault.NO_LINK
+    raw = _decoded(value)
+    if raw is None:
+        return TokenFault.MALFORMED
+    fields, tag = raw[:-TAG_BYTES], raw[-TAG_BYTES:]
+    key = keys.received_under(fields[1 : 1 + KEY_ID_BYTES])
+    if key is None:
+        return TokenFault.UNKNOWN_KEY
+    good = key.mark_tag(_joined(method, authority, target, nonce) + fields)
+    if not _are_equal(good, tag):
+        return TokenFault.BAD_TAG
+    time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
+    template = _template(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
+    if template is None:
+        # Its tag was good: a gateway made it, of this version or another.
+        return TokenFault.MALFORMED
+    if template.audience != keys.cluster:
+        return TokenFault.OTHER_AUDIENCE
+    if abs(now_ms - time_ms) > MAX_AGE_MS:
+        return TokenFault.STALE
+    if counter <= last_counter:
+        return TokenFault.REPLAYED
+    return ForwardToken(
+        key.sender,
+        template.audience,
+        template.kind,
+        template.client,
+        template.scheme,
+        template.app_id,
+        template.epoch,
+        time_ms,
+        remaining_ms,
+        counter,
+        template.hosts,
+        template.consumer,
+        template.inside,
+    )
+
+
+def _decoded(value: bytes) -> bytes | None:
+    """Decode base64. Return None unless the text is the canonical encoding."""
+    if not 0 < len(value) <= _MAX_VALUE:
+        return None
+    try:
+        raw = _from_base64(value, strict_mode=True)
+    except binascii.Error:
+        return None
+    if not _SHORTEST <= len(raw) <= _LONGEST or raw[0] not in (_PLAIN, _CHOSEN, _CALLED):
+        return None
+    # Bits that the last character does not need, where it is padded, could be anything.
+    odd = len(raw) % 3
+    if odd and value[odd - 4] not in (_LAST_OF_ONE if odd == 1 else _LAST_OF_TWO):
+        return None
+    return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
+
+
+# Callers, apps and epochs come again, and what they are costs more to read than all else here.
+
+
+@lru_cache(maxsize=4_096)
+def _encoded(
+    version: int,
+    key: bytes,
+    kind: TokenKind,
+    scheme: bytes,
+    epoch: str,
+    client: str,
+    audience: str,
+    app_id: str,
+) -> tuple[bytes, bytes]:
+    """Return the parts of a token before its numbers, and behind them."""
+    how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+    return _KEY.pack(version, key) + how, _who(client, audience, app_id)
+
+
+def _who(client: str, audience: str, app_id: str) -> bytes:
+    """Encode the client's address, the serving cluster and the app.
+
+    An IPv4-mapped address becomes IPv4.
+    """
+    ip = ip_address(client)
+    mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
+    packed, receiver, app = (mapped or ip).packed, audience.encode(), app_id.encode()
+    return b"%c%b%c%b%b%b" % (
+        *(len(packed), packed, len(receiver), receiver),
+        *(len(app).to_bytes(2, "big"), app),
+    )
+
+
+@lru_cache(maxsize=4_096)
+def _called_by(consumer: Consumer | None, inside: bool) -> bytes:
+    """Encode who calls: the kind, then name, issuer and role, each with its length."""
+    kind = 0 if consumer is None else _CONSUMER_KINDS.index(consumer.kind)
+    code = b"%c" % (kind | (_INSIDE if inside else 0))
+    if consumer is None:
+        return code
+    texts = [text.encode() for text in (consumer.name, consumer.issuer, consumer.role)]
+    return code + b"".join([len(text).to_bytes(2, "big") + text for text in texts])
+
+
+def _caller_of(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
+    """Decode the result of `_called_by`, and return what follows it. Raises ValueError."""
+    code, inside, start = raw[0] & (_INSIDE - 1), raw[0] >= _INSIDE, 1
+    if code >= len(_CONSUMER_KINDS):
+        raise ValueError("the kind of consumer is not known")
+    kind = _CONSUMER_KINDS[code]
+    if kind is None:
+        return None, inside, raw[start:]
+    texts = []
+    for _ in range(3):
+        size, start = int.from_bytes(raw[start : start + 2], "big"), start + 2
+        text, start = raw[start : start + size], start + size
+        if len(text) != size or size > _MAX_NAME:
+            raise ValueError("who calls is cut off")
+        texts.append(text.decode())
+    return Consumer(kind, texts[0], texts[1], texts[2]), inside, raw[start:]
+
+
+@lru_cache(maxsize=1_024)
+def _which(hosts: SomeHosts) -> bytes:
+    """Encode versions and regions: of the hosts, and of those that are left out."""
+    globs = [glob for some in (hosts, *hosts.without) for glob in (some.version, some.region)]
+    texts = [b"*".join(_ANY if glob is None else glob) for glob in globs]
+    return b"".join([b"%c%b" % (len(text), text) for text in texts])
+
+
+def _which_of(raw: bytes) -> SomeHosts:
+    """Decode the result of `_which`. Raises ValueError."""
+    globs: list[Glob | None] = []
+    while raw:
+        end = 1 + raw[0]
+        if len(raw) < end:
+            raise ValueError("a version or a region is cut off")
+        globs.append(_glob(raw[1:end]))
+        raw = raw[end:]
+    if len(globs) % 2 or not 2 <= len(globs) <= _MOST_TEXTS:
+        raise ValueError("the number of versions and regions is wrong")
+    without = [SomeHosts(globs[n], globs[n + 1]) for n in range(2, len(globs), 2)]
+    return SomeHosts(globs[0], globs[1], tuple(without))
+
+
+def _glob(text: bytes) -> Glob | None:
+    return None if text == b"*" else tuple(text.split(b"*"))
+
+
+@lru_cache(maxsize=4_096)
+def _template(raw: bytes) -> ForwardToken | None:
+    """Decode a token without its numbers and tag, or return None. `verify` adds the rest."""
+    version, (kind, scheme, epoch) = raw[0], _HOW.unpack_from(raw, _HOW_AT)
+    if kind not in _KINDS or scheme not in _SCHEMES:
+        return None
+    size, start = raw[_NUMBERS_AT], _NUMBERS_AT + 1
+    packed, start = raw[start : start + size], start + size
+    size = raw[start] if start < len(raw) else 0
+    audience, start = raw[start + 1 : start + 1 + size], start + 1 + size
+    size, start = int.from_bytes(raw[start : start + 2], "big"), start + 2
+    app, rest = raw[start : start + size], raw[start + size :]
+    if len(app) != size or (rest and version == _PLAIN):
+        return None
+    try:
+        client = IPv4Address(packed) if len(packed) == 4 else IPv6Address(packed)
+        if isinstance(client, IPv6Address) and client.ipv4_mapped:
+            return None
+        cluster = check_id("audience", audience.decode())
+        consumer, inside = None, False
+        if version == _CALLED:
+            consumer, inside, rest = _caller_of(rest)
+        hosts = _which_of(rest) if rest or version == _CHOSEN else None
+        app_id = check_app_id(app.decode())
+    except (ValueError, IndexError):
+        return None
+    return ForwardToken(
+        sender="",
+        audience=cluster,
+        kind=_KINDS[kind],
+        client=str(client),
+        scheme=_SCHEMES[scheme],
+        app_id=app_id,
+        epoch=epoch.hex(),
+        time_ms=0,
+        remaining_ms=0,
+        counter=0,
+        hosts=hosts,
+        consumer=consumer,
+        inside=inside,
+    )
+
+
+def _joined(one: bytes, two: bytes, three: bytes, four: bytes) -> bytes:
+    """Join four fields unambiguously: first all lengths, then the fields."""
+    sizes = _pack_lengths(len(one), len(two), len(three), len(four))
+    return b"%b%b%b%b%b" % (sizes, one, two, three, four)

@@ -1,0 +1,117 @@
+"""The handshake of a peer connection: each gateway proves its cluster's key (contract 4.5).
+
+The sender proves its key in its first request, the receiver in the response. The response also has
+the nonce for the forward tokens on this connection. This module does no I/O.
+"""
+
+import binascii
+from dataclasses import dataclass
+from struct import Struct
+
+from smartgw.routing.clusters.forward_tokens import (
+    KEY_ID_BYTES,
+    NONCE_BYTES,
+    TAG_BYTES,
+    Keyring,
+    PairKey,
+    TokenFault,
+)
+
+PATH = b"/.well-known/smartgw/link"
+
+_VERSION = 1
+_OFFER = Struct(f">{KEY_ID_BYTES}s{TAG_BYTES}s")
+_MOST_OFFERS = 4
+"""Both sides may have two keys during a key change."""
+_QUESTION = Struct(f">B{NONCE_BYTES}s")
+# version, key id, link nonce, the receiver's time in ms, seconds it keeps an idle connection, tag
+_ANSWER = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
+_TOLD = Struct(f">{NONCE_BYTES}sQH")
+_MOST_KEPT = (1 << 16) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The result of a handshake.
+
+    Attributes:
+        key: the shared secret for forward tokens.
+        nonce: the receiver's nonce for this connection.
+        time_ms: the receiver's clock. Tokens use it, so neither wall clock has to be right.
+        kept: seconds before the receiver closes the idle connection.
+    """
+
+    key: PairKey
+    nonce: bytes
+    time_ms: int
+    kept: int
+
+
+def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
+    """Return the sender's first message in base64, or None without a key for this peer.
+
+    It has `nonce`, which is random, and a proof with each shared secret. The sender does not know
+    which of the peer's keys this gateway has.
+    """
+    keys = [key for name in ring.offers(peer) if (key := ring.sent_under(peer, name))]
+    if not keys:
+        return None
+    offers = [_OFFER.pack(key.key_id, key.link_tag(nonce, b"")) for key in keys[:_MOST_OFFERS]]
+    return _encoded(_QUESTION.pack(_VERSION, nonce) + b"".join(offers))
+
+
+def accept(
+    value: bytes, ring: Keyring, link_nonce: bytes, now_ms: int, kept: float
+) -> tuple[str, bytes] | TokenFault:
+    """Verify the sender's message. Return its cluster and the response, or the fault.
+
+    Args:
+        value: the message as received.
+        ring: the shared secrets with the present clusters.
+        link_nonce: `NONCE_BYTES` random bytes for this connection.
+        now_ms: our clock.
+        kept: seconds before we close an idle connection.
+    """
+    raw = _decoded(value)
+    if raw is None or len(raw) < _QUESTION.size + _OFFER.size:
+        return TokenFault.MALFORMED
+    offers = raw[_QUESTION.size :]
+    version, nonce = _QUESTION.unpack_from(raw)
+    if version != _VERSION or len(offers) % _OFFER.size or len(offers) > _MOST_OFFERS * _OFFER.size:
+        return TokenFault.MALFORMED
+    known = ((ring.received_under(name), tag) for name, tag in _OFFER.iter_unpack(offers))
+    key, tag = next((pair for pair in known if pair[0] is not None), (None, b""))
+    if key is None:
+        return TokenFault.UNKNOWN_KEY
+    if not key.proves_link(nonce, b"", tag):
+        return TokenFault.BAD_TAG
+    told = _TOLD.pack(link_nonce, now_ms, max(1, min(int(kept), _MOST_KEPT)))
+    proof = key.link_tag(nonce, told)
+    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + told + proof)
+
+
+def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | TokenFault:
+    """Verify the receiver's response. `nonce` and `peer` are those of the request."""
+    raw = _decoded(value)
+    if raw is None or len(raw) != _ANSWER.size:
+        return TokenFault.MALFORMED
+    version, name, link_nonce, time_ms, kept, tag = _ANSWER.unpack(raw)
+    if version != _VERSION:
+        return TokenFault.MALFORMED
+    key = ring.sent_under(peer, name)
+    if key is None:
+        return TokenFault.UNKNOWN_KEY
+    if not key.proves_link(nonce, _TOLD.pack(link_nonce, time_ms, kept), tag):
+        return TokenFault.BAD_TAG
+    return Handshake(key, link_nonce, time_ms, kept)
+
+
+def _encoded(raw: bytes) -> bytes:
+    return binascii.b2a_base64(raw, newline=False)
+
+
+def _decoded(value: bytes) -> bytes | None:
+    try:
+        return binascii.a2b_base64(value, strict_mode=True)
+    except binascii.Error:
+        return None

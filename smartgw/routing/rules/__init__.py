@@ -1,0 +1,1 @@
+"""Parses the routing rules of an app, and matches requests against them."""

@@ -1,0 +1,67 @@
+"""Sets of IP networks in rules, and the lookup of a client address in them."""
+
+from functools import lru_cache
+from ipaddress import ip_network
+from typing import Final
+
+from smartgw.base.client_ip import ip_of
+from smartgw.routing.rules.form import RulesForm
+
+MAX_NETWORKS: Final = 1_000
+_MAX_KNOWN: Final = 4_096
+"""Clients whose address is remembered for all plugins."""
+
+
+class Networks:
+    """Networks, each allowed or not. The closest one of an address counts."""
+
+    def __init__(self) -> None:
+        self._by_length: dict[tuple[int, int], dict[int, bool]] = {}
+
+    def read(self, settings: RulesForm, member: str, *, allowed: bool) -> bool:
+        """Add the networks of a member. Return whether there are any."""
+        texts = settings.texts(member, MAX_NETWORKS)
+        for pointer, text in texts:
+            try:
+                consistent = self.add(text, allowed=allowed)
+            except ValueError as error:
+                settings.fault(pointer, f"must be a network, such as 192.0.2.0/24: {error}")
+                continue
+            if not consistent:
+                settings.fault(pointer, f"{text} is both allowed and denied: write it once")
+        return bool(texts)
+
+    def add(self, text: str, *, allowed: bool) -> bool:
+        """Add a network, and return False if it is already listed with the opposite decision.
+
+        Raises:
+            ValueError: The text is not an IP address or a network.
+        """
+        network = ip_network(text)
+        key = network.version, network.max_prefixlen - network.prefixlen
+        if key not in self._by_length:
+            self._by_length[key] = {}
+            self._by_length = dict(sorted(self._by_length.items()))
+        number = int(network.network_address) >> key[1]
+        return self._by_length[key].setdefault(number, allowed) is allowed
+
+    def lookups(self) -> int:
+        """Return the maximum number of table lookups that `find` needs."""
+        return len(self._by_length)
+
+    def find(self, client: str) -> bool | None:
+        """Return whether the closest network of an address is allowed, None if there is none."""
+        version, number = _number_of(client)
+        for (its_version, host_bits), numbers in self._by_length.items():
+            if its_version == version:
+                allowed = numbers.get(number >> host_bits)
+                if allowed is not None:
+                    return allowed
+        return None
+
+
+@lru_cache(_MAX_KNOWN)
+def _number_of(client: str) -> tuple[int, int]:
+    """Return the version and the number of an address, or zeros for what is none."""
+    ip = ip_of(client)
+    return (0, 0) if ip is None else (ip.version, int(ip))

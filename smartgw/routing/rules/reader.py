@@ -1,0 +1,331 @@
+"""Reads the rules of an app from JSON, and tells all that is wrong in them (contract 15.3, 15.8).
+
+`patterns.py` reads paths, `upstreams.py` upstreams.
+"""
+
+import re
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import ip_network
+from typing import Final
+
+from smartgw.base.client_ip import ip_of
+from smartgw.routing.rules.document import (
+    HOSTS,
+    Criterion,
+    ReadPlugin,
+    Route,
+    RouteMatch,
+    Rules,
+    RulesFault,
+    RulesRefused,
+    Upstream,
+    glob_of,
+)
+from smartgw.routing.rules.form import RulesForm, is_text, shown
+from smartgw.routing.rules.networks import MAX_NETWORKS
+from smartgw.routing.rules.paths import PathPattern
+from smartgw.routing.rules.patterns import read_pattern
+from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.upstreams import read_upstream
+from smartgw_hosts.http.syntax import is_token, name_as_read
+
+MAX_BYTES: Final = 262_144
+"""Of a document in its stored form."""
+MAX_ROUTES: Final = 1_000
+MAX_MATCHES: Final = 16
+"""Of one route."""
+MAX_ROWS: Final = MAX_ROUTES * MAX_MATCHES
+"""Of all matches, with each host and SNI name for itself."""
+MAX_METHODS: Final = 32
+MAX_NAMES: Final = 1_000
+"""Of one match."""
+MAX_PLUGINS: Final = 50
+"""Of one list."""
+MAX_PRIORITY: Final = 1_000
+MAX_WEIGHT: Final = 1_000_000
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}\Z")
+_METHOD = re.compile(r"[A-Z][A-Z0-9_-]{0,31}\Z")
+_ALL = RouteMatch(PathPattern())
+_OWN_HOSTS = ((HOSTS, 1),)
+_OF_A_MATCH = (
+    "path",
+    "prefix",
+    "methods",
+    "hosts",
+    "sni",
+    "headers",
+    "cookies",
+    "query",
+    "clients",
+)
+_NEVER_IN_HEADER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]|\A[ \t]|[ \t]\Z")
+_NEVER_IN_COOKIE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f;]|[ \t]\Z")
+_FOREIGN_VALUE = re.compile(r"\^|\(\?|\.[*+]|~[ *^]|\{[A-Za-z_][\w.-]*\}\Z")
+"""The start of a regular expression, or a placeholder."""
+
+
+@dataclass(frozen=True)
+class Readers:
+    """What other parts of the gateway know of a document.
+
+    Attributes:
+        plugin: reads an entry of a list of plugins.
+        passes: whether a request field, by its name, reaches apps as the client sent it (3.5).
+        label: returns a label of a hostname in the form that requests have. Raises ValueError.
+        strict: whether to reject matches that can never apply or that use unsupported syntax.
+    """
+
+    plugin: ReadPlugin
+    passes: Callable[[bytes], bool]
+    label: Callable[[str], str]
+    strict: bool = True
+
+
+def read_rules(value: object, readers: Readers) -> Rules:
+    """Return the rules of a JSON value. Raises RulesRefused with all faults."""
+    faults: list[RulesFault] = []
+    form = RulesForm(value, "", faults)
+    members = form.form("upstreams")
+    upstreams: list[tuple[str, Upstream]] = []
+    for name in members:
+        _check_name(members, members.pointer_of(name), name)
+        upstream = read_upstream(members.form(name), readers.label)
+        if upstream is not None:
+            upstreams.append((name, upstream))
+    if HOSTS in members:
+        members.refuse(HOSTS, "is always there, for all hosts of the app; write another name")
+    reader = _RouteReader(readers, {HOSTS, *members})
+    entries = form.entries("routes", MAX_ROUTES, 0)
+    routes = [reader.route(RulesForm(entry, pointer, faults)) for pointer, entry in entries]
+    plugins = read_plugins(form, readers.plugin)
+    literal = form.flag("literal_paths")
+    form.end()
+    if not faults:
+        # A pattern that could not be read would look like that of another route.
+        _refuse_twins(form, routes)
+    if faults:
+        raise RulesRefused(*faults)
+    return Rules(tuple(routes), tuple(upstreams), plugins, literal)
+
+
+def read_plugins(
+    form: RulesForm, read: ReadPlugin, variables: frozenset[str] = frozenset(), least: int = 0
+) -> tuple[PluginEntry, ...]:
+    """Return the entries of the member `plugins`."""
+    found: list[PluginEntry] = []
+    for pointer, entry in form.entries("plugins", MAX_PLUGINS, least):
+        try:
+            found.append(read(entry, pointer, variables))
+        except RulesRefused as refused:
+            form.faults += refused.faults
+    return tuple(found)
+
+
+class _RouteReader:
+    """Reads the routes of a document. `upstreams` are the names that they may have in `to`."""
+
+    def __init__(self, readers: Readers, upstreams: Collection[str]) -> None:
+        self._readers = readers
+        self._upstreams = upstreams
+
+    def route(self, form: RulesForm) -> Route:
+        name = form.value("name")
+        if "name" in form:
+            _check_name(form, form.pointer_of("name"), name)
+        else:
+            form.refuse("", "has no name; write one, such as api")
+        entries = form.entries("match", MAX_MATCHES)
+        matches = [self._match(RulesForm(entry, place, form.faults)) for place, entry in entries]
+        variables = [frozenset(match.path.names) for match in matches] or [frozenset()]
+        preserve = form.flag("preserve_host")
+        for member in _OF_A_MATCH:
+            if member in form:
+                form.value(member)
+                form.refuse(member, f'belongs into match; write match: [{{"{member}": ...}}]')
+        route = Route(
+            name if isinstance(name, str) else "",
+            tuple(matches) or (_ALL,),
+            form.number("priority", -MAX_PRIORITY, MAX_PRIORITY, 0),
+            self._to(form),
+            form.flag("strip_path"),
+            preserve if "preserve_host" in form else None,
+            read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
+        )
+        form.end()
+        return route
+
+    def _to(self, form: RulesForm) -> tuple[tuple[str, int], ...]:
+        value = form.value("to")
+        if "to" not in form:
+            return _OWN_HOSTS
+        wanted = 'write an upstream, or {"hosts": 95, "v2": 5}'
+        if not isinstance(value, str | dict):
+            form.refuse("to", f"{shown(value)} is no upstream; {wanted}")
+            return _OWN_HOSTS
+        names = [value] if isinstance(value, str) else [*value]
+        for name in names:
+            if name not in self._upstreams:
+                known = ", ".join(sorted(self._upstreams)[:20])
+                form.refuse("to", f"there is no upstream {shown(name)}; write one of: {known}")
+        if isinstance(value, str):
+            return ((value, 1),)
+        shares = form.form("to")
+        weights = [(name, shares.number(name, 0, MAX_WEIGHT)) for name in shares]
+        if not any(value.values()):
+            form.refuse("to", f"nobody has a share; {wanted}")
+        return tuple(weights)
+
+    def _match(self, form: RulesForm) -> RouteMatch:
+        path = PathPattern()
+        if "path" in form and "prefix" in form:
+            form.refuse("", "has a path and a prefix; write one of them")
+        for kind in ("path", "prefix"):
+            text = form.text(kind, MAX_BYTES, "")
+            if text or form.value(kind) == "":
+                path = read_pattern(form, kind, text)
+        match = RouteMatch(
+            path,
+            _methods(form),
+            self._hostnames(form, "hosts"),
+            self._hostnames(form, "sni"),
+            self._headers(form),
+            _criteria(form, "cookies", self._readers.strict),
+            _criteria(form, "query", self._readers.strict),
+            _clients(form),
+        )
+        form.end()
+        return match
+
+    def _hostnames(self, form: RulesForm, member: str) -> tuple[bytes, ...]:
+        found: dict[bytes, None] = {}
+        for pointer, text in form.texts(member, MAX_NAMES):
+            name = text.removeprefix("*.")
+            try:
+                labels = [self._readers.label(label) for label in name.removesuffix(".").split(".")]
+            except ValueError as error:
+                form.fault(pointer, f"{error}; write shop.example.com, or *.example.com")
+            else:
+                found[".".join(labels if name == text else ["", *labels]).encode()] = None
+        return tuple(found)
+
+    def _headers(self, form: RulesForm) -> tuple[Criterion, ...]:
+        found = _criteria(form, "headers", self._readers.strict)
+        for criterion in found:
+            if not self._readers.passes(criterion.name):
+                name = criterion.name.decode()
+                pointer = f"{form.pointer_of('headers')}/{name}"
+                form.fault(pointer, "is removed or replaced by the gateway; write another header")
+        found = tuple([replace(one, name=name_as_read(one.name)) for one in found])
+        absent = {one.name for one in found if one.value is None}
+        if self._readers.strict and any(one.value and one.name in absent for one in found):
+            form.refuse("headers", "can never match: one header must be both present and absent")
+        return found
+
+
+def _criteria(form: RulesForm, member: str, strict: bool) -> tuple[Criterion, ...]:
+    """Return the names and values of `headers`, `cookies` or `query`."""
+    wanted = form.form(member)
+    if form.value(member) == {}:
+        form.refuse(member, 'is empty; write {"beta": "1"}, or leave it out')
+    found: list[Criterion] = []
+    for name in wanted:
+        value = wanted.value(name)
+        if not is_text(name, MAX_BYTES) or (member != "query" and not is_token(name.encode())):
+            wanted.refuse(name, "is not a valid name; write letters, digits and hyphens")
+        elif strict and (mistake := _mistake_in(member, name, value)):
+            wanted.refuse(name, mistake)
+        elif value is None or value is False:  # TOML has no null
+            found.append(Criterion(name.encode(), None))
+        elif isinstance(value, str) and is_text(value, MAX_BYTES):
+            found.append(Criterion(name.encode(), glob_of(value)))
+        else:
+            wanted.refuse(name, f"{shown(value)} is no text; write one, or null for none there")
+    return tuple(found)
+
+
+def _mistake_in(member: str, name: str, value: object) -> str:
+    """Return why a criterion cannot mean what its author intended, or an empty string."""
+    if "*" in name or name.startswith("^"):
+        return "name patterns are not supported in a match; write the full name"
+    if not isinstance(value, str):
+        return ""
+    if member == "headers" and _NEVER_IN_HEADER.search(value):
+        return (
+            "can never match: a header value has no line breaks, control characters or "
+            "surrounding spaces; remove them"
+        )
+    if member == "cookies" and _NEVER_IN_COOKIE.search(value):
+        return (
+            "can never match: a cookie value has no semicolons, line breaks, control characters "
+            "or trailing spaces; remove them"
+        )
+    if _FOREIGN_VALUE.match(value):
+        return "regular expressions and placeholders are not supported here; use * for any text"
+    return ""
+
+
+def _clients(form: RulesForm) -> tuple[str, ...]:
+    """Return the networks of `clients` in canonical form."""
+    found: dict[str, None] = {}
+    for pointer, text in form.texts("clients", MAX_NETWORKS):
+        try:
+            network = ip_network(text)
+        except ValueError as error:
+            form.fault(pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}")
+            continue
+        first = ip_of(str(network.network_address))
+        if first is not None and first.version != network.version and network.prefixlen >= 96:
+            form.fault(pointer, f"can never match; write it in IPv4 notation, such as {first}")
+        found[str(network)] = None
+    return tuple(found)
+
+
+def _methods(form: RulesForm) -> frozenset[bytes]:
+    found: set[bytes] = set()
+    for pointer, name in form.texts("methods", MAX_METHODS):
+        if name in ("CONNECT", "TRACE"):
+            form.fault(pointer, f"{name} never reaches an app; leave it out")
+        elif not _METHOD.match(name):
+            form.fault(pointer, f"{shown(name)} is no method in capitals; write GET")
+        found.add(name.encode())
+    return frozenset(found | {b"HEAD"}) if b"GET" in found else frozenset(found)
+
+
+def _check_name(form: RulesForm, pointer: str, name: object) -> None:
+    if not isinstance(name, str) or not _NAME.match(name):
+        wanted = "1 to 63 of a-z, 0-9, - and _, such as api-v2"
+        form.fault(pointer, f"{shown(name)} is not a name; write {wanted}")
+
+
+def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
+    """Refuse a name that two routes have, and a match that is there twice at one priority."""
+    names: set[str] = set()
+    seen: dict[object, str] = {}
+    rows = 0
+    for number, route in enumerate(routes):
+        pointer = f"/routes/{number}"
+        if route.name and route.name in names:
+            form.fault(f"{pointer}/name", f"another route is named {route.name}; rename one")
+        names.add(route.name)
+        for index, match in enumerate(route.matches):
+            rows += max(1, len(match.hosts)) * max(1, len(match.sni))
+            key = (route.priority, _plain(match))
+            if key not in seen:
+                seen[key] = route.name
+                continue
+            form.fault(
+                pointer if match is _ALL else f"{pointer}/match/{index}",
+                f"route {route.name} fits the same requests as a match of route {seen[key]}; "
+                "remove one of the two, or give one another priority",
+            )
+    if rows > MAX_ROWS:
+        wanted = f"{MAX_ROWS} at most, where each host and SNI name counts for itself"
+        form.refuse("routes", f"have {rows} matches; write {wanted}")
+
+
+def _plain(match: RouteMatch) -> object:
+    """Return what is equal for two matches that fit the same requests."""
+    lists = (match.hosts, match.sni, match.headers, match.cookies, match.query, match.clients)
+    return (match.path.segments, match.path.whole, match.methods, *map(frozenset, lists))

@@ -1,0 +1,275 @@
+"""Finds the route of a request (contract 15.4 to 15.7).
+
+All matches of an app stand in one order, made when its rules change. A request meets only those
+whose path and host fit.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.base.errors import Reason
+from smartgw.routing.rules.criteria import (
+    AskedNames,
+    RequestValues,
+    TooManyLooksError,
+    choose_pieces,
+)
+from smartgw.routing.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
+from smartgw.routing.rules.index import RouteIndex, Row, hosts_above, in_order
+from smartgw.routing.rules.paths import (
+    VARIABLE,
+    Segments,
+    folded,
+    has_dots,
+    is_plain,
+    readings,
+    segments_of,
+    work_of,
+)
+
+_ANY_HOST: Final = [b""]
+_Ends = dict[bytes, list[Row]]
+"""Rows whose paths fit, by host."""
+_STEP: Final = 4
+"""Looks for a step in the index."""
+
+
+@dataclass(frozen=True)
+class FoundRoute:
+    """The route of a request.
+
+    Attributes:
+        match: the match of the route that fits.
+        variables: the decoded values of the variables in its path.
+        matched_segments: the number of segments that its path has matched.
+    """
+
+    route: Route
+    match: RouteMatch
+    variables: dict[str, bytes]
+    matched_segments: int
+
+
+@dataclass(frozen=True)
+class Missing:
+    """Why a request has no route.
+
+    Attributes:
+        allow: the methods that would have one, sorted, if only the method is wrong.
+    """
+
+    reason: Reason
+    allow: tuple[bytes, ...] = ()
+
+
+class _Asked:
+    """A request.
+
+    Attributes:
+        hosts, snis: those of rows that fit its hostname, and the name of its connection.
+        allow: the methods of rows that fit but for their method, None without any.
+    """
+
+    __slots__ = ("allow", "client", "hosts", "method", "snis", "values")
+
+    def __init__(
+        self,
+        method: bytes,
+        hosts: list[bytes],
+        snis: set[bytes] | None,
+        values: RequestValues,
+        client: str,
+    ) -> None:
+        self.client = client
+        self.method = method
+        self.hosts = hosts
+        self.snis = snis
+        self.values = values
+        self.allow: set[bytes] | None = None
+
+    def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
+        """Return the rows whose paths fit. With variables, thousands of patterns may."""
+        found, steps = index.ends(path, self.values.looks // _STEP)
+        self.values.spend(_STEP * steps + len(found) * (_STEP + len(self.hosts)))
+        return found
+
+    def first(self, fitting: list[_Ends]) -> Row | None:
+        """Return the first row in the order that fits, of those whose path does."""
+        best: Row | None = None
+        for ends in fitting:
+            for host in self.hosts:
+                rows = ends.get(host)
+                if rows is not None:
+                    best = self._better(rows, best)
+        return best
+
+    def _better(self, rows: list[Row], best: Row | None) -> Row | None:
+        for row in rows:
+            if best is not None and row.place > best.place:
+                break
+            self.values.spend(1)
+            if self.snis is not None and row.sni not in self.snis:
+                continue
+            clients = row.clients
+            if clients is not None:
+                self.values.spend(_STEP + clients.lookups())
+                if not clients.find(self.client):
+                    continue
+            methods = row.methods
+            if methods is None or self.method in methods:
+                if self.values.meets(row.checks):
+                    return row
+            elif best is None and self.values.meets(row.checks):
+                self.values.spend(_STEP * len(methods))
+                if self.allow is None:
+                    self.allow = set()
+                self.allow.update(methods)
+        return best
+
+
+class RouteTable:
+    """The rules of an app, ready for requests. It does not change.
+
+    Attributes:
+        readable: without it no request may pass, because its guards are not known.
+        rows: all matches in their order, each host and SNI name for itself.
+        upstreams: by name, without `HOSTS`.
+        others: by route, what `HOSTS` means beside upstreams of some hosts: the others. So a new
+            version gets its share of the callers and no more (15.12).
+        index: these by path.
+    """
+
+    def __init__(self, app_id: str, rules: Rules | None) -> None:
+        """`rules`: None if this version cannot read them."""
+        self.app_id = app_id
+        self.readable = rules is not None
+        self.rules = rules = rules or Rules()
+        self.upstreams = dict(rules.upstreams)
+        self.others: dict[str, SomeHosts] = {}
+        for route in rules.routes:
+            named = [self.upstreams.get(name) for name, _ in route.to]
+            some = [upstream for upstream in named if isinstance(upstream, SomeHosts)]
+            if some and HOSTS in dict(route.to):
+                self.others[route.name] = SomeHosts(without=tuple(some[:MAX_WITHOUT]))
+        self.rows = tuple(in_order(rules.routes))
+        # What most requests find, made once.
+        self._found = [
+            FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
+        ]
+        self._hosts = any(row.host for row in self.rows)
+        self._snis = any(row.sni for row in self.rows)
+        # The rows of a match share one list.
+        lists = {id(row.checks): row.checks for row in self.rows}
+        checks = [check for some in lists.values() for check in some]
+        choose_pieces(checks)
+        self._names = AskedNames(checks)
+        self._literal = rules.literal_paths
+        self.index = RouteIndex(self.rows, fold=False)
+        paths = [match.path for route in rules.routes for match in route.matches]
+        self._depth = max([len(path.segments) for path in paths], default=0)
+        cased = any(folded(path.segments) != path.segments for path in paths)
+        self._slashed = any(path.whole and path.segments[-1:] == (b"",) for path in paths)
+        self._guards_differ = len({row.guards for row in self.rows}) > 1
+        # Whether a host might take a path for that of another route with another guard.
+        self._guarded = self._guards_differ and not rules.literal_paths
+        self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
+        self._always_odd = cased or self._slashed
+
+    def find(
+        self,
+        method: bytes,
+        hostname: bytes,
+        sni: bytes,
+        target: bytes,
+        lines: Sequence[bytes],
+        client: str = "",
+    ) -> FoundRoute | Missing:
+        """Return the route of a request, or why it has none: HEAD_TOO_LARGE for too much work.
+
+        Args:
+            hostname: in lower case, without a port.
+            sni: the name that the TLS connection is for, in lower case. Empty without one.
+            target: the target of the request, with its query.
+            lines: its field lines.
+            client: the client's IP address, empty if it is unknown.
+        """
+        path, _, query = target.partition(b"?")
+        hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
+        snis = set(hosts_above(sni)) if self._snis else None
+        asked = _Asked(method, hosts, snis, RequestValues(query, lines, self._names), client)
+        try:
+            return self._find(path, asked)
+        except TooManyLooksError:
+            return Missing(Reason.HEAD_TOO_LARGE)
+
+    def _find(self, path: bytes, asked: _Asked) -> FoundRoute | Missing:
+        method, plain = asked.method, is_plain(path)
+        ways: list[Segments] | None = None
+        if self._literal or (plain and not (self._guarded and self._always_odd)):
+            asked.values.spend(len(path) if plain else work_of(path))
+            segments = segments_of(path)
+        else:
+            ways, looks = readings(path, slashed=self._slashed)
+            if ways is None or any([has_dots(way) for way in ways]):
+                return Missing(Reason.AMBIGUOUS_PATH)
+            asked.values.spend(looks)
+            segments = ways[0]
+        fitting = asked.fitting(self.index, segments)
+        row = asked.first(fitting)
+        if row is None:
+            if asked.allow:
+                return Missing(Reason.NO_METHOD, tuple(sorted(asked.allow)))
+            return Missing(Reason.NO_ROUTE)
+        if self._guarded and ways is not None and self._evades(row, ways, asked, fitting):
+            return Missing(Reason.AMBIGUOUS_PATH)
+        if self._guards_differ and not method.isupper():
+            # Many frameworks turn a method into capitals before they look at it.
+            asked.method = method.upper()
+            if self._evades(row, ways or [segments], asked, []):
+                return Missing(Reason.BAD_REQUEST)
+        if self._literal and _rewrites(row.route) and has_dots(segments):
+            return Missing(Reason.AMBIGUOUS_PATH)
+        pattern = row.match.path
+        if not pattern.names:
+            return self._found[row.place]
+        asked.values.spend(2 * _STEP * len(pattern.segments))
+        variables = _values(pattern.segments, pattern.names, segments)
+        return FoundRoute(row.route, row.match, variables, len(pattern.segments))
+
+    def _evades(
+        self, row: Row, ways: Iterable[Segments], asked: _Asked, tried: list[_Ends]
+    ) -> bool:
+        """Return whether a host may read the path as one with a guard that this row lacks.
+
+        `tried`: rows that are known to lead to no other one.
+        """
+        seen = {tuple(map(id, tried))}
+        # Behind the longest pattern it only counts that a path goes on.
+        depth = self._depth
+        starts = {(*way[:depth], b"") if len(way) > depth else way: None for way in ways}
+        for way in starts:
+            asked.values.spend(_STEP * (10 + 2 * len(way)) + sum(map(len, way)) // _STEP)
+            for index, path in {(self.index, way): None, (self._folded, folded(way)): None}:
+                fitting = asked.fitting(index, path)
+                places = tuple(map(id, fitting))
+                if places in seen:
+                    continue
+                seen.add(places)
+                other = asked.first(fitting)
+                if other is not None and not other.guards <= row.guards:
+                    return True
+        return False
+
+
+def _rewrites(route: Route) -> bool:
+    return route.strip_path or any([plugin.rewrites for plugin in route.plugins])
+
+
+def _values(pattern: Segments, names: Sequence[str], path: Segments) -> dict[str, bytes]:
+    found: dict[str, bytes] = {}
+    for written, segment in zip(pattern, path, strict=False):
+        before, variable, after = written.partition(VARIABLE)
+        if variable:
+            found[names[len(found)]] = segment[len(before) : len(segment) - len(after)]
+    return found

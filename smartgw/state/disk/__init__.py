@@ -1,0 +1,1 @@
+"""The on-disk copy of the shared state."""

@@ -1,0 +1,547 @@
+"""The folder for files that outlive a restart (contract 11.2).
+
+Files are signed and replaced atomically. Invalid and outdated files are set aside. Only one process
+writes at a time.
+"""
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import os
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar
+
+from smartgw.state import predecessor
+from smartgw.state.disk.bundle import BUNDLE, HighestSeen
+from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
+from smartgw_hosts import keyfile
+from smartgw_hosts.keyfile import KeyFileError
+from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import end
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Stamp:
+    """The origin of a file: its cluster, its Unix time, and its generation, which increases with
+    each write.
+    """
+
+    cluster: str
+    generation: int
+    time: float
+
+    def members(self) -> dict[str, Any]:
+        """Return the stamp as JSON values."""
+        return {"cluster": self.cluster, "generation": self.generation, "time": self.time}
+
+
+def stamp_of(members: Mapping[str, object]) -> Stamp:
+    """Parse the stamp of a body. Raises ValueError."""
+    cluster, generation = members.get("cluster"), members.get("generation")
+    time = members.get("time")
+    if not isinstance(cluster, str):
+        raise ValueError("cluster: must be text")
+    if type(generation) is not int or generation not in COUNTS:
+        raise ValueError("generation: must be 0 to 2**53 - 1")
+    if type(time) is not int and type(time) is not float:
+        raise ValueError("time: must be a number")
+    return Stamp(cluster, generation, float(time))
+
+
+def check(stamp: Stamp, cluster: str, seen: int) -> None:
+    """Raise SnapshotRefused for a file of another cluster, or one that is older than `seen`.
+
+    `seen` is the highest generation that was written here.
+    """
+    if stamp.cluster != cluster:
+        raise SnapshotRefused(FileFault.FOREIGN_CLUSTER, f"not of cluster {cluster}")
+    if stamp.generation < seen:
+        raise SnapshotRefused(
+            FileFault.ROLLED_BACK, f"generation {stamp.generation}, and {seen} was written already"
+        )
+
+
+KEPT_ASIDE: Final = 5
+"""Refused files that are kept to be looked at."""
+SEED, _FRESH_SEED = "identity.seed", "identity.new"
+_REMEDIES = {
+    FileFault.ROLLED_BACK: "to go back on purpose remove the file named {generation} first",
+    FileFault.FOREIGN_KEY: "a new identity cannot vouch for the old one's files: expected after a "
+    "change of identity.seed_file or state.keys",
+    FileFault.FOREIGN_CLUSTER: "give each cluster a state.dir of its own",
+    FileFault.FOREIGN_SCOPE: "give each gateway a state.dir of its own",
+}
+
+
+T = TypeVar("T")
+S = TypeVar("S", bound=Stamp)
+
+
+@dataclass(frozen=True, slots=True)
+class FileNames:
+    """A kind of file.
+
+    Attributes:
+        prefix: start of the names of the files that go with it.
+        most: maximum size in bytes.
+        lost: the consequence of a refused file, for the log.
+    """
+
+    name: str
+    prefix: str
+    most: int
+    lost: str
+
+
+@dataclass(frozen=True, slots=True)
+class FileKind(FileNames, Generic[S]):
+    """A kind of file with a `Stamp`.
+
+    `decode` parses one. Its `seen` is the highest generation so far. Raises SnapshotRefused.
+    """
+
+    decode: Callable[..., S]
+
+
+Encode = Callable[[Stamp, Identity], bytes]
+
+
+class KeptFolder:
+    """A folder with one kind of file. It is created if its parent exists.
+
+    `refused` is the reason why the last `load` returned nothing. Methods raise OSError or
+    keyfile.KeyFileError if the folder or the identity cannot be used.
+    """
+
+    def __init__(self, path: Path, kind: FileNames, seed_file: Path | None) -> None:
+        self.path = path
+        self._kind = kind
+        self.refused: FileFault | None = None
+        self.generation = 0
+        self._seed_file = seed_file
+        self._identity: Identity | None = None
+        self._lock: int | None = None
+
+    def _load(self, decode: Callable[[], T]) -> T | None:
+        """Return what `decode` reads. An invalid file is set aside and logged."""
+        self.identity()
+        self._remove_left()
+        self.refused = None
+        try:
+            return decode()
+        except FileNotFoundError:
+            pass
+        except SnapshotRefused as refused:
+            self._set_aside(refused.fault, str(refused))
+        except OSError as error:
+            self._set_aside(FileFault.UNREADABLE, f"cannot be read ({error.strerror})")
+        return None
+
+    def _read(self, name: str) -> bytes:
+        with open(self.path / name, "rb", opener=keyfile.open_at_once) as file:
+            return file.read(self._kind.most + 1)
+
+    def close(self) -> None:
+        """Release the lock, so that another process can write."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    @property
+    def name(self) -> str:
+        """The name of the file."""
+        return self._kind.name
+
+    @property
+    def _generation_file(self) -> str:
+        return f"{self._kind.prefix}generation"
+
+    def identity(self) -> Identity:
+        """Return the key that signs the files. Create the folder and the key if need be."""
+        with contextlib.suppress(FileExistsError):
+            self.path.mkdir(mode=0o700)
+        if self._identity is None:
+            path = self._seed_file or self.path / SEED
+            if self._seed_file is None and not path.exists():
+                self._identity = self._make_identity(path)
+            else:
+                self._identity = keyfile.load(path)
+                (self.path / _FRESH_SEED).unlink(missing_ok=True)
+        return self._identity
+
+    def _make_identity(self, path: Path) -> Identity:
+        # Under another name first: a kill must not leave half a key in the way of every start.
+        fresh = self.path / _FRESH_SEED
+        fresh.unlink(missing_ok=True)
+        identity = keyfile.generate(fresh)
+        os.replace(fresh, path)
+        _log.info(
+            "state: made an identity for this gateway, key id %s, in %s; "
+            "name one with identity.seed_file to share it between the gateways of a cluster",
+            identity.public_key.key_id,
+            path,
+        )
+        return identity
+
+    def _remove_left(self) -> None:
+        """Remove incomplete files of killed processes, unless another process is writing."""
+        if self._lock is not None:
+            return
+        with contextlib.suppress(OSError):
+            self._take_lock()
+            for name in (self._kind.name, self._generation_file):
+                (self.path / f"{name}.new").unlink(missing_ok=True)
+        self.close()
+
+    def _take_lock(self) -> None:
+        if self._lock is None:
+            flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+            descriptor = os.open(self.path / f"{self._kind.prefix}lock", flags, 0o600)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                os.close(descriptor)
+                raise OSError(error.errno, "another process writes there") from None
+            self._lock = descriptor
+
+    def _reached(self) -> tuple[int, str | None]:
+        """Return the highest generation that was written here or 0, and the word behind it."""
+        try:
+            text = (self.path / self._generation_file).read_bytes()[:64].strip()
+        except OSError:
+            return 0, None
+        number, _, word = text.partition(b" ")
+        return int(number) if number.isdigit() else 0, word.decode("latin-1") or None
+
+    def _replace(self, name: str, data: bytes) -> None:
+        """Write a new file and rename it, so that readers never see a part."""
+        fresh = self.path / f"{name}.new"
+        try:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
+            with os.fdopen(os.open(fresh, flags, 0o600), "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(fresh, self.path / name)
+        except OSError:
+            with contextlib.suppress(OSError):
+                fresh.unlink()
+            raise
+        folder = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+    def _set_aside(self, fault: FileFault, text: str) -> None:
+        """Rename a refused file, to keep it for diagnosis."""
+        self.refused = fault
+        path = self.path / self._kind.name
+        remedy = _REMEDIES.get(fault, self._kind.lost).format(generation=self._generation_file)
+        prefix = f"{self._kind.name}.refused-"
+        try:
+            aside = {_number(name): name for name in os.listdir(self.path) if prefix in name}
+            number = max(aside, default=0) + 1
+            kept = self.path / f"{prefix}{fault}-{number}"
+            os.replace(path, kept)
+            _log.error("%s: refused, %s; kept as %s; %s", path, text, kept.name, remedy)
+            for old in sorted(aside)[: max(0, len(aside) + 1 - KEPT_ASIDE)]:
+                (self.path / aside[old]).unlink()
+        except OSError as error:
+            _log.error(
+                "%s: refused, %s; cannot be set aside (%s); %s", path, text, error.strerror, remedy
+            )
+
+
+class StateFolder(KeptFolder, Generic[S]):
+    """Keeps a file that is replaced as a whole, and counts its writes."""
+
+    def __init__(
+        self, path: Path, cluster: str, kind: FileKind[S], seed_file: Path | None = None
+    ) -> None:
+        super().__init__(path, kind, seed_file)
+        self._cluster, self._decode = cluster, kind.decode
+
+    def load(self) -> S | None:
+        """Read the file. An invalid one is set aside and logged."""
+        key, seen = self.identity().public_key, self._reached()[0]
+        contents = self._load(
+            lambda: self._decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
+        )
+        if contents is not None:
+            self.generation = contents.generation
+        return contents
+
+    def write(self, encode: Encode, time: float) -> None:
+        """Replace the file atomically."""
+        identity = self.identity()
+        self._take_lock()
+        # Another process may have written since we looked: that of before a handover.
+        generation = max(self.generation, self._reached()[0]) + 1
+        self._replace(self.name, encode(Stamp(self._cluster, generation, time), identity))
+        self.generation = generation
+        # Second, so that a kill in between leaves a file above the number, not below.
+        self._replace(self._generation_file, b"%d\n" % generation)
+
+
+class BundleFolder(KeptFolder):
+    """Keeps a bundle, and beside it the changes since (contract 16.8).
+
+    The file of changes is named after its bundle, so one rename replaces both.
+    """
+
+    _CHANGES: Final = "desired.changes-"
+    _NO_VERSION: Final = "-"
+
+    def __init__(self, path: Path, seed_file: Path | None) -> None:
+        lost = "it will be known when the state has been read"
+        super().__init__(path, FileNames("desired", "desired.", BUNDLE.most, lost), seed_file)
+        self._changes = ""
+
+    def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
+        """Return what `decode` makes of the bundle and its changes, or None if it refuses them."""
+
+        def read() -> T:
+            seen = self.seen()
+            return decode(*self.read_files(), seen)
+
+        return self._load(read)
+
+    def read_files(self) -> tuple[bytes, bytes]:
+        """Return the bundle and its changes without modifying the folder. Raises OSError."""
+        bundle = self._read(self.name)
+        if not (self.path / self._changes_of(bundle)).exists():
+            # Another process may just have replaced both.
+            bundle = self._read(self.name)
+        changes = b""
+        with contextlib.suppress(FileNotFoundError):
+            changes = self._read(self._changes_of(bundle))
+        return bundle, changes
+
+    def seen(self) -> HighestSeen:
+        """Return what was marked last."""
+        generation, version = self._reached()
+        if version is None:
+            return HighestSeen()  # versions before bundles counted their writes there
+        return HighestSeen(generation, None if version == self._NO_VERSION else version)
+
+    def marked_at(self) -> float:
+        """Return the Unix time of the last mark, or 0."""
+        try:
+            return (self.path / self._generation_file).stat().st_mtime
+        except OSError:
+            return 0.0
+
+    def lock(self) -> None:
+        """Become the one process that writes. Raises BlockingIOError while another one does."""
+        self.identity()
+        self._take_lock()
+
+    def replace(self, bundle: bytes, changes: bytes) -> None:
+        """Replace the bundle and its changes atomically."""
+        self._changes = self._changes_of(bundle)
+        self._replace(self._changes, changes)
+        self._replace(self.name, bundle)
+        for path in self.path.glob(f"{self._CHANGES}*"):
+            if path.name != self._changes:
+                path.unlink()
+
+    def append(self, changes: bytes) -> None:
+        """Add changes, and return once they are on disk. After an error, use `replace`."""
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        with os.fdopen(os.open(self.path / self._changes, flags), "wb") as file:
+            file.write(changes)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def mark(self, seen: HighestSeen, wall: float) -> None:
+        """Note what the files had at a Unix time, so that older ones are refused from now on."""
+        text = f"{seen.generation} {seen.version or self._NO_VERSION}\n"
+        self._replace(self._generation_file, text.encode())
+        os.utime(self.path / self._generation_file, (wall, wall))
+        self.generation = seen.generation
+
+    def _changes_of(self, bundle: bytes) -> str:
+        return self._CHANGES + sha256(bundle[: bundle.find(b"\n")]).hexdigest()[:16]
+
+
+def _number(name: str) -> int:
+    digits = name.rpartition("-")[2]
+    return int(digits) if digits.isascii() and digits.isdigit() else 0
+
+
+SHARE: Final = 20.0
+"""A write is followed by as many times its own duration without one."""
+
+
+class SnapshotWriter(ABC, Generic[T]):
+    """Writes a file in the background.
+
+    It writes after a change, at most every `interval` seconds, and at least every `refresh`
+    seconds, which keeps the file's time current. `fault` is the reason if it cannot write.
+    `restored` is the content at the start.
+    """
+
+    def __init__(
+        self,
+        folder: KeptFolder,
+        *,
+        interval: float,
+        refresh: float,
+        wall: Callable[[], float],
+    ) -> None:
+        self.folder = folder
+        self.restored: T | None = None
+        self.fault = ""
+        self._interval, self._refresh, self._wall = interval, refresh, wall
+        self._log = RateLimitedLogger(60.0, _log)
+        self._dirty = True
+        self._took = 0.0
+        self._written_at: float | None = None
+        self._one_write = threading.Lock()
+        self._stopped = self._closed = False
+        self._whole: Callable[[], bool] = lambda: False
+        self._task: asyncio.Task[None] | None = None
+
+    @abstractmethod
+    def read(self) -> T | None:
+        """Load the file. It runs in a thread."""
+
+    @abstractmethod
+    def make(self) -> Callable[[float], None]:
+        """Return the function that writes the file at a Unix time. That runs in a thread."""
+
+    async def restore(self) -> T | None:
+        """Read the file. Return None if there is no valid one. Never raises."""
+        try:
+            self.restored = await asyncio.to_thread(self.read)
+        except (OSError, KeyFileError) as error:
+            self._failed(error)
+        return self.restored
+
+    def start(self, whole: Callable[[], bool]) -> None:
+        """Start to write, as soon as `whole()` returns that the content is complete."""
+        self._whole = whole
+        self._task = asyncio.create_task(self._run(), name=f"keeping {self.folder.name}")
+
+    def mark_dirty(self) -> None:
+        """Write soon, because the content has changed."""
+        self._dirty = True
+
+    async def stop(self) -> None:
+        """Write pending changes, and release the folder. Further calls do nothing."""
+        if self._stopped:
+            return
+        self._stopped = True
+        if self._task is not None:
+            await end(self._task)
+            if self._dirty and self._whole():
+                await self._write()
+        await asyncio.to_thread(self._close)
+
+    def _close(self) -> None:
+        # A thread goes on writing after its task was cancelled.
+        with self._one_write:
+            self._closed = True
+            self.folder.close()
+
+    def status(self) -> dict[str, Any]:
+        """Return the section of the status. Ages are in seconds."""
+        now = self._wall()
+        return {
+            "dir": str(self.folder.path),
+            "generation": self.folder.generation,
+            "written_age": None if self._written_at is None else round(now - self._written_at, 1),
+            "fault": self.fault or None,
+            "refused": self.folder.refused,
+        }
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(max(self._interval, SHARE * self._took))
+            written = self._written_at
+            stale = written is None or not 0 <= self._wall() - written < self._refresh
+            if (self._dirty or stale) and self._whole():
+                await self._write()
+
+    async def _write(self) -> None:
+        self._dirty = False
+        began, wall = time.monotonic(), self._wall()
+        taking_over = predecessor.holds_locks()
+        try:
+            await asyncio.to_thread(self._in_thread, self.make(), wall)
+        except (OSError, KeyFileError) as error:
+            self._dirty = True
+            if not (taking_over and isinstance(error, BlockingIOError)):
+                self._failed(error)
+        except Exception as error:
+            self._dirty = True
+            self.fault = "internal error"
+            self._log(logging.ERROR, "internal", "state: not written", error=error)
+        else:
+            if self.fault:
+                _log.info("state: written again")
+            self.fault = ""
+            self._written_at = wall
+            self._took = time.monotonic() - began
+
+    def _in_thread(self, write: Callable[[float], None], wall: float) -> None:
+        with self._one_write:
+            if not self._closed:
+                write(wall)
+
+    def _failed(self, error: OSError | KeyFileError) -> None:
+        reason = error.strerror if isinstance(error, OSError) else str(error)
+        self.fault = f"cannot be kept in {self.folder.path} ({reason})"
+        self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic goes on")
+
+
+class BundleWriter(SnapshotWriter[T]):
+    """Keeps a state in a `BundleFolder`: at once for `on_disk`, otherwise in the background."""
+
+    _INTERVAL: Final = 3.0
+    _REFRESH: Final = 60.0
+    _HANDOVER_SECONDS: Final = 30.0
+    """Time for which the process before this one may still hold the folder."""
+
+    def __init__(self, path: Path, seed_file: Path | None) -> None:
+        self._files = BundleFolder(path, seed_file)
+        super().__init__(
+            self._files, interval=self._INTERVAL, refresh=self._REFRESH, wall=time.time
+        )
+        self._patient_until = time.monotonic() + self._HANDOVER_SECONDS
+
+    @abstractmethod
+    def keep(self, wall: float) -> None:
+        """Write what the disk lacks, as fast as possible. It runs in a thread."""
+
+    async def on_disk(self) -> None:
+        """Wait until the present state is on disk. Raises OSError."""
+        while self._whole() and not self._stopped:
+            patient = predecessor.holds_locks() or time.monotonic() <= self._patient_until
+            try:
+                return await asyncio.to_thread(self._in_thread, self.keep, self._wall())
+            except (OSError, KeyFileError) as error:
+                if not (patient and isinstance(error, BlockingIOError)):
+                    self.mark_dirty()
+                    self._failed(error)
+                    raise OSError(self.fault) from None
+            await asyncio.sleep(0.1)
+
+    def missing(self) -> str:
+        """Return why there is no valid file, in one line."""
+        if self.fault:
+            return f"desired: {self.fault}"
+        if self.folder.refused is not None:
+            return f"desired: refused ({self.folder.refused})"
+        return "desired: none kept yet"

@@ -1,0 +1,68 @@
+"""The lease of the gateway that leads the rollouts (contract 16.19).
+
+It is one key in a bucket that forgets after some seconds, so no clocks are compared. Two leaders do
+no harm: as in 9.3, each step is a write at the revision of the step before.
+"""
+
+import asyncio
+import time
+from typing import Final
+
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.interface import StateUnavailable
+from smartgw.state.jetstream import JetStreamError
+from smartgw.state.requests import BusRequests
+from smartgw_hosts.bus.client import BusAway
+
+RENEW_SECONDS: Final = 3.0
+LOST_SECONDS: Final = BucketKind.LEASES.max_age
+_ASK_SECONDS: Final = 1.0
+
+
+class LeaderLease:
+    """The lease as the gateway `holder` sees it. `bucket` is that of the shared state."""
+
+    def __init__(self, requests: BusRequests, bucket: str, replicas: int, holder: str) -> None:
+        self._requests, self._replicas, self._holder = requests, replicas, holder.encode()
+        self._bucket = BucketKind.LEASES.bucket(bucket)
+        self._there = False
+        self._revision = 0
+        self._asked_at = float("-inf")
+        self._asking = asyncio.Lock()
+
+    @property
+    def held(self) -> bool:
+        """Whether this gateway leads."""
+        return self._revision > 0 and time.monotonic() < self._asked_at + LOST_SECONDS
+
+    async def claim(self) -> bool:
+        """Take or renew the lease when that is due. Return `held`. Raises StateUnavailable."""
+        async with self._asking:
+            now = time.monotonic()
+            if now >= self._asked_at + (RENEW_SECONDS if self._revision else _ASK_SECONDS):
+                try:
+                    self._revision, self._asked_at = await self._write(), now
+                except (BusAway, JetStreamError) as error:
+                    self._there = False
+                    why = f"rollouts need the bucket {self._bucket}, and the right to write it"
+                    raise StateUnavailable(f"{why}: {error}") from None
+        return self.held
+
+    async def _write(self) -> int:
+        """Return the revision of the lease, or 0 if another gateway has it."""
+        if not self._there:
+            question = jetstream.create_question(self._bucket, self._replicas, BucketKind.LEASES)
+            await self._ask(*question)
+            self._there = True
+        headers = jetstream.put_headers(of_key=self._revision if self.held else 0)
+        return await self._ask(jetstream.subject(self._bucket, "rollouts"), self._holder, headers)
+
+    async def _ask(self, subject: str, payload: bytes, headers: bytes = b"") -> int:
+        delivery = await self._requests.ask(subject, payload, headers=headers)
+        try:
+            return int(jetstream.answer(delivery.payload).get("seq", 0))
+        except JetStreamError as error:
+            if error.code == jetstream.IN_USE or error.code in jetstream.WRONG_SEQUENCE:
+                return 0
+            raise

@@ -1,0 +1,320 @@
+"""A separate JetStream bucket for records that change often and need no history (9.4).
+
+Each gateway holds all of it in a file. A write names the revision that it replaces.
+"""
+
+import asyncio
+import contextlib
+import logging
+import sqlite3
+import time
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
+from typing import Final
+
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.jetstream import JetStreamError
+from smartgw.state.requests import AnswerLost, BusRequests
+from smartgw.state.side_bucket_file import KeptRecords, is_damage
+from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
+from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.tasks import end
+
+PATIENCE: Final = 5.0
+"""Seconds for the answer to a write."""
+TELL_SECONDS: Final = 5.0
+"""After the start: a gateway serves by the file, and is ready sooner."""
+TIDY_SECONDS: Final = 3.0
+_LOOKS: Final = 20
+
+_log = logging.getLogger(__name__)
+
+
+class RecordBucket:
+    """The bucket. Create it before `bus.start()`. `on_change(keys)` is called on the event loop.
+
+    Attributes:
+        records: what is known of it, from before the start too.
+        unkept: why the file does not have the last changes, or "".
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        inbox: str,
+        name: str,
+        replicas: int,
+        reconcile: float,
+        records: KeptRecords,
+        on_change: Callable[[Collection[str]], None],
+    ) -> None:
+        self.records = records
+        self._name = name
+        self._write_back: set[str] = set()
+        self.unkept = ""
+        self._on_change = on_change
+        self._identity, self._revision = records.known
+        self._before = self._revision
+        self._untidy = False
+        self._caught_up = self._told = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._sweep: FullSync | None = None
+        self._requests = BusRequests(bus, f"{inbox}.r")
+        self._follower = BucketFollower(
+            *(bus, self._requests, f"{inbox}.p", name, replicas, self),
+            reconcile=reconcile,
+            kind=BucketKind.CERTS,
+        )
+
+    def start(self) -> None:
+        """Start to follow the bucket in the background."""
+        self._hurry()
+        self._follower.start()
+        self._tasks = [
+            asyncio.create_task(self._tell(), name="kept certificates"),
+            asyncio.create_task(self._tidy(), name="keeping certificates"),
+        ]
+
+    async def stop(self) -> None:
+        """Stop following the bucket. The bus continues. Further calls do nothing."""
+        await self._follower.stop()
+        if self._tasks:
+            await end(*self._tasks)
+            self._tasks = []
+            await self._write_down()
+
+    def on_bus(self, connected: bool) -> None:
+        """Process a change of the bus connection."""
+        if not connected:
+            self._requests.lost()
+            self._follower.disconnected()
+
+    @property
+    def fault(self) -> str:
+        """Why the bucket is not followed, empty while it is."""
+        return self._follower.fault
+
+    @property
+    def loaded(self) -> bool:
+        """Whether all of it was read since the start, and told by `on_change`."""
+        return self._caught_up and self._told
+
+    def faults(self) -> Iterator[PartFault]:
+        """Yield a fault if the bucket has to be restored."""
+        if self._follower.needs_restore:
+            effect = "Existing certificates are still served, but none can be ordered or renewed."
+            yield bucket_lost(self._name, self.fault, effect)
+
+    def revision(self, key: str) -> int:
+        """Return what `write` expects of a record as it is known."""
+        entry = self.records.get(key)
+        return 0 if entry is None else entry.revision
+
+    async def write(self, key: str, value: bytes | None, expect: int) -> int:
+        """Replace a record at revision `expect`, 0 for a new one. Return the new revision.
+
+        None deletes the record.
+
+        Raises Conflict if it has another revision, and StateUnavailable if it may not be stored.
+        """
+        bucket = self._follower.bucket
+        if self.fault or bucket is None:
+            raise StateUnavailable(self.fault or "not followed")
+        headers = jetstream.put_headers(of_key=expect)
+        if value is None:
+            headers = jetstream.delete_headers(bucket, of_key=expect)
+        try:
+            delivery = await self._requests.ask(
+                f"{bucket.writes}{key}", value or b"", headers=headers, timeout=PATIENCE
+            )
+            revision = jetstream.answer(delivery.payload).get("seq")
+        except AnswerLost as lost:
+            return await self._stored(key, value, expect, str(lost))
+        except BusAway as error:
+            raise StateUnavailable(str(error)) from None
+        except JetStreamError as refused:
+            last = refused.last or 0
+            if refused.code in jetstream.WRONG_SEQUENCE:
+                if expect == self.revision(key) == 0 < last <= self._revision:
+                    # The last write that we know of deleted it.
+                    return await self.write(key, value, last)
+                raise Conflict(last) from None
+            raise StateUnavailable(str(refused)) from None
+        if type(revision) is not int:
+            raise StateUnavailable("an answer without a revision", sent=True)
+        return revision
+
+    async def _stored(self, key: str, value: bytes | None, expect: int, why: str) -> int:
+        """Return the revision of a write whose response was lost, once the bucket shows it."""
+        for _ in range(_LOOKS):
+            found = self.records.get(key)
+            if found is not None and found.revision > expect and found.value == value:
+                return found.revision
+            await asyncio.sleep(PATIENCE / _LOOKS)
+        raise StateUnavailable(why, sent=True)
+
+    def _hurry(self) -> None:
+        """Tell of orders in progress, which an authority may ask about, before all others."""
+        for key in self.records.urgent():
+            self._on_change((key,))
+
+    async def _tell(self) -> None:
+        """Tell of the records that are known from before the start."""
+        if self._revision:
+            await asyncio.sleep(TELL_SECONDS)
+            try:
+                await asyncio.to_thread(self.records.check)
+                self._write_back.update(await asyncio.to_thread(self.records.unstored))
+                self._on_change(await asyncio.to_thread(self.records.others))
+            except sqlite3.Error as error:
+                self._follower.lose(self._unwritten(error))
+        self._told = True
+
+    async def _tidy(self) -> None:
+        while True:
+            await asyncio.sleep(TIDY_SECONDS)
+            if self._untidy and self._sweep is None:
+                self._untidy = False
+                await self._write_down()
+            await self._refill()
+
+    async def _refill(self) -> None:
+        """Write back the records that this gateway kept when the bucket lost them."""
+        while self._write_back and not self.fault and self._sweep is None:
+            key = self._write_back.pop()
+            try:
+                if (entry := self.records.get(key)) is not None:
+                    await self.write(key, entry.value, entry.revision)
+            except Conflict:
+                pass  # another gateway has written the record
+            except (StateUnavailable, sqlite3.Error):
+                self._write_back.add(key)
+                return
+
+    async def _write_down(self) -> None:
+        """Wait until the disk has all that was taken."""
+        try:
+            self.records.reached(self._identity, self._revision)
+            await asyncio.to_thread(self.records.tidy)
+            self.unkept = ""
+        except sqlite3.Error as error:
+            self.unkept = f"cannot be kept in {self.records.path} ({error})"
+
+    def _unwritten(self, error: sqlite3.Error) -> Lost:
+        """Return the error after a failed write.
+
+        What follows may be kept. Then this one would be missing, so all is read again.
+        """
+        self._identity = ""
+        self.unkept = f"cannot be kept in {self.records.path} ({error})"
+        if is_damage(error):
+            self._caught_up = False
+            with contextlib.suppress(sqlite3.Error):
+                self.records.renew()
+        return Lost(f"it {self.unkept}")
+
+    # ---- follow.BucketSink ----
+
+    @property
+    def known(self) -> tuple[str, int]:
+        return self._identity, self._revision
+
+    @property
+    def holds(self) -> int:
+        return len(self.records)
+
+    def begin(self, sweep: FullSync) -> None:
+        before = self._revision
+        if sweep.replace:
+            try:
+                self.records.begin()
+            except sqlite3.Error as error:
+                raise self._unwritten(error) from None
+            # Revisions of another bucket may be lower.
+            self._revision = sweep.floor
+        self._sweep, self._before = sweep, before
+
+    def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
+        sweep = self._sweep
+        self._revision = max(self._revision, entry.revision)
+        replaced = sweep is not None and sweep.replace
+        first = sweep is None or entry.key not in sweep.seen
+        if sweep is not None:
+            sweep.seen.add(entry.key)
+        try:
+            old = 0 if replaced and first else self.records.latest(entry.key)
+            if entry.revision <= old:
+                if sweep is not None and swept and entry.revision < old <= sweep.floor:
+                    sweep.rewound = True
+                return
+            self._write_back.discard(entry.key)
+            self.records.put(self._keep_certificate(entry, replaced=replaced))
+        except sqlite3.Error as error:
+            raise self._unwritten(error) from None
+        self._untidy = True
+        if not replaced:
+            self._on_change((entry.key,))
+
+    def _keep_certificate(self, entry: KeyValueEntry, *, replaced: bool) -> KeyValueEntry:
+        """Return the entry, with this gateway's valid certificate if the entry would drop it.
+
+        That happens when a gateway without a copy starts an order in a recreated bucket, and when
+        a restored backup is so old that its certificate has expired.
+        """
+        if entry.value is None or not (replaced or b'"chain":""' in entry.value):
+            return entry
+        now = time.time()
+        own = self.records.get(entry.key)
+        if own is None or own.value == entry.value or (expiry_of(own) or 0) <= now:
+            return entry
+        expiry = expiry_of(entry)
+        if expiry is None or expiry > now:
+            return entry
+        self._write_back.add(entry.key)
+        return with_certificate_of(entry, own)
+
+    async def end(self, sweep: FullSync) -> None:
+        try:
+            missing = await asyncio.to_thread(self.records.others, sweep.seen)
+            latest = self.records.latest
+            gone = [key for key in missing if sweep.replace or latest(key) <= sweep.floor]
+            kept = [key for key in gone if self._keep_or_drop(key)]
+            if sweep.replace:
+                self.records.end(keep=True)
+        except sqlite3.Error as error:
+            raise self._unwritten(error) from None
+        self._identity, self._sweep, self._untidy = sweep.bucket, None, True
+        self.unkept = ""
+        if kept:
+            _log.warning(
+                "certificates: %s lost %d records; writing them back", self._name, len(kept)
+            )
+            self._write_back.update(kept)
+        if sweep.replace:
+            self._hurry()
+        self._on_change([*sweep.seen, *gone] if sweep.replace else gone)
+
+    def _keep_or_drop(self, key: str) -> bool:
+        """Process a record that the bucket lacks. Return whether this gateway keeps it."""
+        own = self.records.get(key)
+        if own is not None and must_survive(own, time.time()):
+            self.records.put(replace(own, revision=0))
+            return True
+        self.records.put(KeyValueEntry(key, None, 0, 0.0))
+        return False
+
+    def abandon(self) -> None:
+        if self._sweep is not None and self._sweep.replace:
+            self._revision = self._before
+            self.records.end(keep=False)
+        self._sweep = None
+
+    def caught_up(self) -> None:
+        if not self._caught_up:
+            self._caught_up = True
+            self._on_change(())

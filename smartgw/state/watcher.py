@@ -1,0 +1,553 @@
+"""Follows the JetStream bucket: each write, and regularly the whole.
+
+A consumer delivers every write. The whole bucket is read after a lost message, after the bucket was
+replaced, and every `reconcile` seconds. The writes of a batch are passed on together.
+"""
+
+import asyncio
+import json
+import logging
+import random
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.state import jetstream
+from smartgw.state.buckets import RESTORE_KEY, BucketKind
+from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.requests import AnswerLost, BusRequests, Nobody
+from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.bus.queue import Delivery
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import end
+
+BEAT: Final = 0.5
+"""Seconds between two signs of life of a consumer that has nothing to say."""
+SILENT: Final = 2.0
+"""Seconds without one after which it is gone: its NATS server ended, or lost its leader."""
+WINDOW: Final = 32
+FIRST_WINDOW: Final = 256
+"""Messages on their way at once, which are parsed in one go while requests wait; and in the first
+read of a bucket, also a restored one, before whose end no change comes into force."""
+BACKLOG: Final = 100
+"""With more writes still to come, they are handled without pauses. With pauses, fewer than 1,000
+pass in a second, and a suspension behind a large import would wait for minutes."""
+GENTLY: Final = 0.004
+"""Seconds before half a window more of the whole is asked for, where nothing waits for it: 4,000
+records a second, which traffic does not feel."""
+PULL_SECONDS: Final = 30.0
+ANSWER_TIMEOUT: Final = 2.0
+"""Seconds for an answer about bucket or consumers: while NATS servers elect a leader none comes,
+and asking again is what helps."""
+RETRY: Final = (0.1, 2.0)
+RESTORED: Final = 2.0
+"""Seconds without growth after which a bucket that went back counts as restored."""
+TORN: Final = 60.0
+"""Seconds after which the missing end of a batch will not come: somebody has purged it."""
+SOON: Final = 30.0
+"""Within this the whole is read after the bus was away, by each gateway at a moment of its own."""
+_RESTORE: Final = "restore it with `smartgw restore`"
+
+_log = logging.getLogger(__name__)
+
+
+class Lost(Exception):
+    """The consumer must start again. The message says why."""
+
+
+class Gap(Lost):
+    """A message of the consumer did not arrive."""
+
+
+class BucketLost(Lost):
+    """The bucket lacks its data until an operator restores it."""
+
+
+def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
+    """Return the problem of a bucket that has to be restored."""
+    subject = Subject(SubjectKind.BUS, bucket)
+    return PartFault(ProblemId.BUCKET_LOST, {"why": why, "effect": effect}, subject)
+
+
+class BucketConsumer:
+    """One consumer of the bucket, which requests up to `window` messages at a time.
+
+    Attributes:
+        pause: minimum seconds between two requests.
+        seen: the last revision of the last complete change.
+        held: the writes of a batch whose end has not arrived.
+        count: the number of delivered messages.
+        pending: the number of messages that are still to come.
+    """
+
+    def __init__(self, bus: Bus, bucket: str, name: str, inbox: str, seen: int) -> None:
+        self.name = name
+        self.window = WINDOW
+        self.pause = 0.0
+        self.seen = seen
+        self.count = self.pending = 0
+        self.held: list[KeyValueEntry] = []
+        self.moved = asyncio.Event()
+        self.heard_at = time.monotonic()
+        self._bus, self._bucket, self._inbox = bus, bucket, inbox
+        self._asked = 0
+
+    def pull(self) -> None:
+        """Request more messages if half of the window is free."""
+        if self._asked > self.window // 2:
+            return
+        more = self.window - self._asked
+        subject, question = jetstream.pull(self._bucket, self.name, more, PULL_SECONDS, BEAT)
+        if self._bus.publish(subject, question, reply=f"{self._inbox}.{self.name}"):
+            self._asked += more
+
+    def told(self, headers: bytes) -> None:
+        """Process a status message. Raises Lost if the consumer has ended."""
+        self.heard_at = time.monotonic()
+        code, text = jetstream.status(headers) or (0, "")
+        if code == jetstream.ALIVE:
+            if (last := jetstream.number(jetstream.LAST_COUNT, headers)) > self.count:
+                raise Gap(f"{last - self.count} messages did not arrive")
+            self.pending = 0
+        elif code == jetstream.PULL_ENDED:
+            self._asked -= jetstream.number(jetstream.LEFT, headers)
+            self.pull()
+        else:
+            raise Lost(f"the consumer ended ({code} {text})")
+
+    def arrived(self, where: jetstream.DeliveryMetadata) -> None:
+        """Count a message. Raises Lost if an earlier one is missing."""
+        self.heard_at = time.monotonic()
+        if where.count != self.count + 1:
+            raise Gap(f"{where.count - self.count - 1} messages did not arrive")
+        self.count, self.pending = where.count, where.pending
+        self._asked -= 1
+        if not self.pause:
+            self.pull()
+        elif self._asked == self.window // 2:
+            asyncio.get_running_loop().call_later(self.pause, self.pull)
+
+    def passed(self, revision: int) -> None:
+        """Record that all writes up to this revision are processed."""
+        self.seen = max(self.seen, revision)
+        self.moved.set()
+
+
+class BucketSink(Protocol):
+    """The receiver of the bucket's entries, on the event loop."""
+
+    @property
+    def known(self) -> tuple[str, int]:
+        """Return the identity of the bucket, and the last processed revision."""
+        ...
+
+    @property
+    def holds(self) -> int:
+        """Return the number of known records."""
+        ...
+
+    def begin(self, sweep: FullSync) -> None: ...
+    def take(self, entry: KeyValueEntry, *, swept: bool) -> None: ...
+    async def end(self, sweep: FullSync) -> None: ...
+    def abandon(self) -> None: ...
+    def caught_up(self) -> None: ...
+
+
+class BucketFollower:
+    """Follows `bucket`. Create it before `bus.start()`.
+
+    Attributes:
+        fault: why the bucket is not followed, empty while it is.
+        needs_restore: the fault is that the bucket is missing, empty or partly restored.
+        lost_at: monotonic time since which it is not followed, or None.
+        bucket: the last information from JetStream.
+        clock_offset: Unix time at the bus minus monotonic time here, or None.
+        on_absent: called if the bus has no JetStream and never had.
+        raw: read the bucket even while it is being restored.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        requests: BusRequests,
+        inbox: str,
+        bucket: str,
+        replicas: int,
+        taker: BucketSink,
+        *,
+        reconcile: float,
+        kind: BucketKind = BucketKind.STATE,
+        raw: bool = False,
+        on_absent: Callable[[], None] | None = None,
+    ) -> None:
+        self._on_absent = on_absent
+        self._kind = kind
+        self._raw = raw
+        self._saw_restore = False
+        self.needs_restore = False
+        self._bus, self._requests, self._taker = bus, requests, taker
+        self._name, self._replicas, self._reconcile = bucket, replicas, reconcile
+        self._inbox = f"{inbox}.{secrets.token_hex(8)}"
+        self._tail: BucketConsumer | None = None
+        self._sweep: BucketConsumer | None = None
+        self._lost: asyncio.Future[None] | None = None
+        self._first = False
+        self._task: asyncio.Task[None] | None = None
+        self._log = RateLimitedLogger(30.0, _log)
+        self.fault = "the bucket has not been read yet"
+        self.lost_at: float | None = None
+        self.bucket: Bucket | None = None
+        self.clock_offset: float | None = None
+        self.counters: dict[str, int] = dict.fromkeys(("sessions", "sweeps", "gaps"), 0)
+        bus.follow(f"{self._inbox}.*", self._delivered, 2 * FIRST_WINDOW)
+
+    @property
+    def seen(self) -> int:
+        """The last processed revision, 0 while the bucket is not followed."""
+        return 0 if self._tail is None else self._tail.seen
+
+    @property
+    def behind(self) -> bool:
+        """Whether the bucket may have writes that have not arrived."""
+        return self._tail is None or self._tail.pending > 0 or bool(self._tail.held)
+
+    def start(self) -> None:
+        """Start to follow the bucket in the background."""
+        self._task = asyncio.create_task(self._run(), name="durable state")
+
+    async def stop(self) -> None:
+        """Stop following the bucket."""
+        await end(self._task)
+
+    def disconnected(self) -> None:
+        """Restart after a lost connection, because messages may be missing."""
+        self.lose(Lost("no connection to the bus"))
+
+    def lose(self, error: Exception) -> None:
+        """Begin anew, because of this error."""
+        if self._lost is not None and not self._lost.done():
+            self._lost.set_exception(error)
+            self._lost.exception()  # somebody may not look at it before the session ends
+
+    async def reach(self, revision: int) -> None:
+        """Wait until all writes up to this revision are processed.
+
+        This may wait for ever, so use a timeout. Raises Lost, BusAway, JetStreamError.
+        """
+        while self.seen < revision:
+            tail = self._tail
+            if tail is None:
+                raise Lost(self.fault or "not followed")
+            await self._further(tail, revision)
+
+    async def last(self) -> int:
+        """Return the revision of the last write. Raises BusAway, JetStreamError."""
+        return (await self._info()).revision
+
+    async def allow_batches(self) -> bool:
+        """Update a bucket that takes no batches. Return whether it does now.
+
+        Raises BusAway, JetStreamError.
+        """
+        if self.bucket is not None and not self.bucket.atomic:
+            members = await self._ask(jetstream.bucket_question(self._name))
+            if not jetstream.bucket_of(members).atomic:
+                request = jetstream.update_question(self._name, members, allow_atomic=True)
+                members = await self._ask(*request)
+            self.bucket = replace(self.bucket, atomic=jetstream.bucket_of(members).atomic)
+        return self.bucket is not None and self.bucket.atomic
+
+    # ---- one session after the other ----
+
+    async def _run(self) -> None:
+        first, longest = RETRY
+        delay = first
+        while True:
+            began = time.monotonic()
+            try:
+                await self._bus.wait_connected()
+                await self._session()
+            except (Lost, BusAway, JetStreamError) as error:
+                self._ended(error)
+            except Exception as error:  # an error of ours must not leave the gateway behind
+                self._ended(Lost("internal error"))
+                self._log(logging.ERROR, "internal", "state: unexpected error", error=error)
+            delay = first if time.monotonic() - began > longest else min(longest, 2 * delay)
+            await asyncio.sleep(delay * (0.5 + random.random() / 2))
+
+    async def _session(self) -> None:
+        self._lost = asyncio.get_running_loop().create_future()
+        try:
+            self.bucket = bucket = await self._find()
+            identity, revision = self._taker.known
+            resume = identity == bucket.identity and revision <= bucket.revision
+            # A restore takes effect as a whole, not write by write.
+            resume = resume and not self._saw_restore
+            if resume:
+                self._tail = await self._open(revision)
+                await self._until(self.reach(bucket.revision))
+            else:
+                await self._until(self._restored(bucket.revision, revision))
+                # Before anything is known, nothing is served that could be held up.
+                self._bus.queue.hurry = self._first = not self._taker.holds
+                await self._read_all(replace=True)
+            self._bus.queue.hurry = self._first = False
+            self.counters["sessions"] += 1
+            _log.info("state: the bucket %s is followed, from revision %d", self._name, self.seen)
+            self.fault = ""
+            self.needs_restore = self._saw_restore = False
+            self._taker.caught_up()
+            due = time.monotonic() + (self._soon() if resume else self._later())
+            while True:
+                await self._until(asyncio.sleep(BEAT))
+                if time.monotonic() >= due:
+                    await self._read_all(replace=False)
+                    due = time.monotonic() + self._later()
+        finally:
+            self._bus.queue.hurry = self._first = False
+            self._lost.cancel()
+            self._close(self._tail)
+            self._tail = None
+
+    async def _restored(self, revision: int, known: int) -> None:
+        """Wait while a bucket fills that is far below the `known` revision.
+
+        NATS shows a bucket during its restore. Read then, it would take most apps away.
+        """
+        while revision + BACKLOG < known:
+            await asyncio.sleep(RESTORED)
+            before, revision = revision, await self.last()
+            if revision <= before + BACKLOG:  # these few are the writes of other gateways
+                return
+
+    async def _find(self) -> Bucket:
+        """Return the bucket. Create it only if no earlier one is known."""
+        try:
+            bucket = await self._info()
+        except JetStreamError as refused:
+            if refused.code != jetstream.NOT_FOUND:
+                raise
+            if self._taker.holds:
+                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}") from None
+            bucket = await self._create()
+        replaced = bucket.identity != self._taker.known[0]
+        if self._taker.holds and (bucket.revision == 0 or (replaced and await self._is_empty())):
+            raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE}")
+        return bucket
+
+    async def _is_empty(self) -> bool:
+        """Return whether the bucket has nothing but the records that announce gateways.
+
+        A gateway that starts without a copy recreates a lost bucket and announces itself there.
+        That must not make the other gateways drop their copies.
+        """
+        presence = jetstream.subject(self._name, f"{self._kind.presence}.>")
+        request = json.dumps({"subjects_filter": presence}).encode()
+        state = (await self._ask(jetstream.bucket_question(self._name), request)).get("state", {})
+        return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
+
+    async def _create(self) -> Bucket:
+        try:
+            question = jetstream.create_question(self._name, self._replicas, self._kind)
+            members = await self._ask(*question)
+        except JetStreamError as refused:
+            if refused.code != jetstream.IN_USE:
+                raise
+            return await self._info()  # another gateway, or its operator, was first
+        _log.info("state: made the bucket %s, replicas: %d", self._name, self._replicas)
+        return jetstream.bucket_of(members)
+
+    async def _read_all(self, *, replace: bool) -> None:
+        """Read the whole bucket, then continue with each write on the same consumer.
+
+        The asked NATS server may be ahead of the one that delivers. The consumer delivers the
+        missing writes later.
+        """
+        bucket = await self._info()
+        if self.bucket is None or bucket.identity != self.bucket.identity:
+            raise Lost("the bucket was made anew")
+        self.bucket = bucket
+        sweep = FullSync(bucket.identity, bucket.revision, replace=replace)
+        self._taker.begin(sweep)
+        try:
+            reader = self._sweep = await self._open(None)
+            reader.pause, reader.window = (0.0, FIRST_WINDOW) if replace else (GENTLY, WINDOW)
+            await self._until(self._drain(reader))
+            reader.pause, reader.window = 0.0, WINDOW
+            reader.pull()
+            before, self._tail, self._sweep = self._tail, reader, None
+            self._close(before)
+            await self._taker.end(sweep)
+        except BaseException:
+            self._close(self._sweep)
+            self._sweep = None
+            self._taker.abandon()
+            raise
+        self.counters["sweeps"] += 1
+        if sweep.rewound:
+            _log.warning("state: the bucket %s went back to an earlier state", self._name)
+            await self._read_all(replace=True)
+
+    async def _drain(self, reader: BucketConsumer) -> None:
+        """Wait until the consumer has delivered everything that the bucket had at the start."""
+        while reader.pending:
+            await self._further(reader, reader.seen)
+        # What was overwritten meanwhile follows as a single write.
+        revision = (await self._info()).revision
+        while reader.seen < max(revision, self.seen):
+            await self._further(reader, max(revision, self.seen))
+
+    async def _further(self, reader: BucketConsumer, revision: int) -> None:
+        """Wait for progress of the consumer, or until nothing up to this revision is left."""
+        reader.moved.clear()
+        try:
+            async with asyncio.timeout(0.25):
+                await reader.moved.wait()
+        except TimeoutError:
+            # What was written last may be gone again, and then it never comes.
+            if await self._exhausted(reader):
+                if reader.held and time.time() - reader.held[-1].time < TORN:
+                    return
+                self._release(reader)
+                reader.pending = 0
+                reader.passed(revision)
+
+    async def _exhausted(self, reader: BucketConsumer) -> bool:
+        info = await self._ask(jetstream.consumer_info(self._name, reader.name))
+        delivered = info.get("delivered")
+        count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
+        return info.get("num_pending") == 0 and count == reader.count
+
+    async def _until(self, doing: Coroutine[Any, Any, None]) -> None:
+        """Wait for `doing`. Raises Lost if the bucket is lost meanwhile."""
+        assert self._lost is not None
+        task = asyncio.create_task(doing)
+        try:
+            while not task.done():
+                looked = time.monotonic()
+                await asyncio.wait(
+                    (task, self._lost), timeout=BEAT / 2, return_when=asyncio.FIRST_COMPLETED
+                )
+                if self._lost.done():
+                    self._lost.result()
+                now = time.monotonic()
+                if now - looked > BEAT:
+                    continue  # we did not run: what was said meanwhile is still to be read
+                for reader in (self._tail, self._sweep):
+                    if reader is not None and now - reader.heard_at > SILENT:
+                        raise Lost("JetStream has fallen silent")
+            task.result()
+        finally:
+            task.cancel()
+
+    def _ended(self, error: Exception) -> None:
+        absent = isinstance(error, Nobody) or (isinstance(error, JetStreamError) and error.disabled)
+        if absent:
+            fault = "JetStream is not enabled on the bus (nats-server -js)"
+        elif isinstance(error, AnswerLost):
+            fault = f"JetStream does not answer: no leader, or no permission to ask it ({error})"
+        elif isinstance(error, JetStreamError):
+            fault = f"JetStream refuses: {error}"
+        else:
+            fault = str(error)
+        if isinstance(error, Gap):
+            self.counters["gaps"] += 1
+        if not self.fault:
+            self.lost_at = time.monotonic()
+        self.fault = fault
+        self.needs_restore = isinstance(error, BucketLost)
+        if absent and self._on_absent is not None and self.bucket is None:
+            self._on_absent()
+        else:
+            self._log(logging.WARNING, fault, f"state: not followed: {fault}; trying on")
+
+    # ---- consumers ----
+
+    async def _open(self, after: int | None) -> BucketConsumer:
+        """Create a consumer: for every write after a revision, or for the last write of each key
+        and all later ones.
+        """
+        name = f"gw-{secrets.token_hex(8)}"
+        start = None if after is None else after + 1
+        reader = BucketConsumer(self._bus, self._name, name, self._inbox, after or 0)
+        created = await self._ask(*jetstream.consumer_question(self._name, name, start))
+        pending = created.get("num_pending")
+        reader.pending = pending if type(pending) is int else 0
+        reader.heard_at = time.monotonic()
+        reader.pull()
+        return reader
+
+    def _close(self, reader: BucketConsumer | None) -> None:
+        if reader is not None:
+            self._bus.publish(jetstream.consumer_end(self._name, reader.name), b"")
+
+    def _delivered(self, delivery: Delivery) -> None:
+        try:
+            if delivery.subject.startswith(self._inbox):
+                reader = self._reader(delivery.subject.rpartition(".")[2])
+                if reader is not None:
+                    reader.told(delivery.headers)
+                return
+            where = jetstream.place(delivery.reply)
+            reader = self._reader(where.consumer)
+            if reader is None:
+                return  # of a consumer that was given up
+            entry = jetstream.entry(
+                self._name, delivery.subject, delivery.payload, delivery.headers, where
+            )
+            if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
+                # The message is not counted, so the consumer also rejects all that follow it.
+                self._saw_restore = True
+                raise BucketLost(
+                    f"the bucket {self._name} is being restored; if `smartgw restore` was "
+                    "interrupted, run it again"
+                )
+            reader.arrived(where)
+            if not reader.pause:
+                self._bus.queue.hurry = self._first or reader.pending > BACKLOG
+            place, last = jetstream.batch_place(delivery.headers)
+            if reader.held and reader.held[-1].revision <= where.revision - place:
+                self._release(reader)  # the end of that batch was overwritten
+            if entry is not None:
+                reader.held.append(entry)
+            if last:
+                self._release(reader)
+                reader.passed(where.revision)
+        except Lost as error:
+            self.lose(error)
+        except Exception as error:
+            self.lose(Lost("internal error"))
+            self._log(logging.ERROR, "entry", "state: a message could not be taken", error=error)
+
+    def _release(self, reader: BucketConsumer) -> None:
+        """Pass on the writes of one change, with nothing else running in between."""
+        held, reader.held = reader.held, []
+        for entry in held:
+            marked = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)
+            self._taker.take(marked, swept=reader is self._sweep)
+
+    def _reader(self, name: str) -> BucketConsumer | None:
+        for reader in (self._tail, self._sweep):
+            if reader is not None and reader.name == name:
+                return reader
+        return None
+
+    async def _info(self) -> Bucket:
+        return jetstream.bucket_of(await self._ask(jetstream.bucket_question(self._name)))
+
+    async def _ask(self, subject: str, question: bytes = b"") -> dict[str, Any]:
+        delivery = await self._requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
+        members = jetstream.answer(delivery.payload)
+        if (sent := jetstream.sent_at(members)) is not None:
+            self.clock_offset = sent - time.monotonic()
+        return members
+
+    def _soon(self) -> float:
+        return min(SOON, self._reconcile) * random.random()
+
+    def _later(self) -> float:
+        return self._reconcile * (0.9 + random.random() / 5)

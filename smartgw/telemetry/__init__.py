@@ -1,1 +1,0 @@
-"""Counters and metrics of the data path."""

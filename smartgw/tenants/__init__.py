@@ -1,1 +1,0 @@
-"""Tenants, their secrets and their gateways, as records."""

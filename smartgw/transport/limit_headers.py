@@ -1,0 +1,138 @@
+"""The fields that tell a caller what is left of its rate limit and budgets (contract 6.2, 14.19).
+
+They are written only with the response. A forward passes on those of the serving cluster instead,
+and so saves 3,000 instructions.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from smartgw.proxy.limits.span import SECOND
+
+_SECONDS: Final = [b"%d" % seconds for seconds in range(61)]
+
+
+class LimitPolicy:
+    """What the fields of one window or budget have in common in all responses.
+
+    Attributes:
+        limit: its capacity.
+        refills: it is a bucket that refills evenly in `seconds`.
+        described: its member of RateLimit-Policy.
+        named: how its member of RateLimit begins.
+        limit_line: its field that ends in `-Limit`. Empty if it has no fields of its own.
+        remaining, reset: how the other two of these begin.
+    """
+
+    __slots__ = (
+        *("described", "limit", "limit_line", "name", "named", "refills", "remaining", "reset"),
+        "seconds",
+    )
+
+    def __init__(
+        self,
+        name: str,
+        limit: int,
+        seconds: int,
+        prefix: bytes = b"X-RateLimit",
+        *,
+        refills: bool = False,
+    ) -> None:
+        """`seconds`: the length of its window. `prefix`: that of its own fields, or empty."""
+        self.name = name
+        self.limit = limit
+        self.seconds = seconds
+        self.refills = refills
+        self.described = b'"%b";q=%d;w=%d' % (name.encode(), limit, seconds)
+        self.named = b'"%b";r=' % name.encode()
+        self.limit_line = b"%b-Limit: %d" % (prefix, limit) if prefix else b""
+        self.remaining = prefix + b"-Remaining: "
+        self.reset = prefix + b"-Reset: "
+
+    def left(self, used: int) -> bytes:
+        """Return the units that remain, as digits."""
+        return b"%d" % (self.limit - used) if used < self.limit else b"0"
+
+
+_NO_BUDGETS: Final[list[LimitPolicy]] = []
+
+
+class LimitFields:
+    """The numbers for one response.
+
+    Attributes:
+        budgets: those that the request was charged to as well.
+        results: for each of them, the used units and the microseconds until they change.
+        counts_tokens: the budgets are those of an `llm` app.
+    """
+
+    __slots__ = ("_seconds", "_used", "_window", "budgets", "counts_tokens", "results")
+
+    def __init__(self, window: LimitPolicy, used: int, seconds: int) -> None:
+        """`seconds`: until fewer units of the window are used."""
+        self._window = window
+        self._used = used
+        self._seconds = seconds
+        self.budgets = _NO_BUDGETS
+        self.results: Sequence[int] = ()
+        self.counts_tokens = False
+
+    def add_to(self, lines: list[bytes]) -> None:
+        """Append the field lines."""
+        window = self._window
+        left, reset = window.left(self._used), _digits(self._seconds)
+        _add_own(lines, window, left, reset)
+        # Budgets extend these two lines, and add their own behind them.
+        place = len(lines)
+        policies = b"RateLimit-Policy: " + window.described
+        members = b"RateLimit: %b%b;t=%b" % (window.named, left, reset)
+        lines.append(policies)
+        lines.append(members)
+        for number, budget in enumerate(self.budgets):
+            left = budget.left(self.results[2 * number])
+            reset = _digits(-(-self.results[2 * number + 1] // SECOND))
+            lines[place] = policies = b"%b, %b" % (policies, budget.described)
+            lines[place + 1] = members = b"%b, %b%b;t=%b" % (members, budget.named, left, reset)
+            if budget.limit_line:
+                _add_own(lines, budget, left, reset)
+        if self.counts_tokens:
+            self._add_token_headers(lines)
+
+    def _add_token_headers(self, lines: list[bytes]) -> None:
+        """Append OpenAI's headers, which describe a single budget: the one with the least left."""
+        index = tightest(self.budgets, self.results)
+        budget = self.budgets[index]
+        used = self.results[2 * index]
+        if budget.refills:
+            # OpenAI gives the time until the bucket is full again, not until its next unit.
+            seconds = -(-used * budget.seconds // budget.limit)
+        else:
+            seconds = -(-self.results[2 * index + 1] // SECOND)
+        lines.append(b"x-ratelimit-limit-tokens: %d" % budget.limit)
+        lines.append(b"x-ratelimit-remaining-tokens: " + budget.left(used))
+        lines.append(b"x-ratelimit-reset-tokens: " + _duration(seconds))
+
+
+def tightest(budgets: list[LimitPolicy], results: Sequence[int]) -> int:
+    """Return the index of the budget with the fewest units left. See `LimitFields.results`."""
+    left = [budget.limit - results[2 * index] for index, budget in enumerate(budgets)]
+    return left.index(min(left))
+
+
+def _duration(seconds: int) -> bytes:
+    """Format a duration as OpenAI does, such as `6m0s`."""
+    minutes, seconds = divmod(seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return b"%dh%dm%ds" % (hours, minutes, seconds)
+    return b"%dm%ds" % (minutes, seconds) if minutes else b"%ds" % seconds
+
+
+def _add_own(lines: list[bytes], policy: LimitPolicy, left: bytes, reset: bytes) -> None:
+    lines.append(policy.limit_line)
+    lines.append(policy.remaining + left)
+    lines.append(policy.reset + reset)
+
+
+def _digits(seconds: int) -> bytes:
+    return _SECONDS[seconds] if 0 <= seconds < len(_SECONDS) else b"%d" % seconds

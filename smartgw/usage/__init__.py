@@ -1,1 +1,0 @@
-"""Keeps what callers have used, day by day (contract 14.22)."""
