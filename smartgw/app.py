@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.build import native
-from smartgw.base.identity import host_update, identity_of, own_identity, pool_settings
+from smartgw.base.identity import identity_of, own_identity
 from smartgw.base.os import exhaustion
 from smartgw.base.os.listeners import Listeners, acquire, refuse_clients
 from smartgw.base.os.listeners import ListeningSocket as Bound
@@ -50,7 +50,7 @@ from smartgw.control.workers.reload import Reloads, merge
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.hosts.cache import DiscoveryState, lag_families, lagging
-from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.probes.service import Probes
 from smartgw.features.rollouts.service import Rollouts

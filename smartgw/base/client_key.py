@@ -1,5 +1,6 @@
 """Maps a client's address to the key of its rate limit (contract 6.1)."""
 
+import hashlib
 from ipaddress import IPv6Address
 from typing import Final
 
@@ -21,3 +22,8 @@ def caller_of(address: str) -> str:
         return address if ip is None else str(ip)
     shift = 128 - _PREFIX_BITS
     return f"{IPv6Address(int(ip) >> shift << shift)}/{_PREFIX_BITS}"
+
+
+def identity_key(*parts: str) -> str:
+    """Return a word for a key that does not reveal the identity."""
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]

@@ -55,3 +55,6 @@ def _words(claims: Mapping[str, object], name: str) -> frozenset[str] | None:
     if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
         raise ValueError(f"{name}: must be a list of texts")
     return frozenset(words)
+
+
+DEFAULT_TENANT: Final = "default"

@@ -5,6 +5,7 @@ A name is the last word of a text: `secret:stripe`, or `Bearer secret:stripe`.
 
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 NAME_PATTERN: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
@@ -15,6 +16,10 @@ _IN_JSON: Final = re.compile(rf'(?<!\\")(?<=[" ])secret:({NAME_PATTERN})"(?!:)'.
 
 Reveal = Callable[[str], str]
 """Returns the value of a secret by its name. Raises LookupError with the reason."""
+
+
+_SEAL_BYTES: Final = 12 + 24 + 16
+"""What sealing adds to a secret before base64: the key id, the nonce and the tag."""
 
 
 def check_secret_name(name: object) -> str:
@@ -35,3 +40,29 @@ def secrets_in(document: bytes | None) -> list[str]:
     if not document or b"secret:" not in document:
         return []
     return [name.decode() for name in _IN_JSON.findall(document)]
+
+
+SECRETS: Final = "secrets"
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A value that the vault has sealed. `tenant` is None for the plugins of all apps."""
+
+    tenant: str | None
+    name: str
+    sealed: str
+
+    @property
+    def key(self) -> str:
+        return secret_key(self.tenant, self.name)
+
+    @property
+    def size(self) -> int:
+        """The length of the value in bytes, which is known without decrypting it."""
+        return max(0, len(self.sealed) * 3 // 4 - _SEAL_BYTES)
+
+
+def secret_key(tenant: str | None, name: str) -> str:
+    """Return the key of a secret. No id of a tenant is `_`."""
+    return f"{SECRETS}.{tenant or '_'}.{name}"

@@ -11,8 +11,8 @@ from typing import Final
 from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
+from smartgw.base.secrets import Secret
 from smartgw.base.settings.load import Settings
-from smartgw.features.tenants.records import Secret
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 

@@ -12,12 +12,14 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from smartgw.cli.output import WIDTH, complain
 from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
+from smartgw_hosts.protocol.ids import check_id
 
 COMMON = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
 """Options that several commands have alike; their help stands last."""
@@ -200,3 +202,7 @@ def _example(line: str, width: int) -> Iterator[str]:
     yield from (f"{part} \\".replace("\xa0", " ") for part in parts)
     yield last.replace("\xa0", " ")
     yield from (f"{indent}    {text}" for text in what)
+
+
+check_host = partial(check_id, "host id")
+check_cluster = partial(check_id, "cluster id")

@@ -6,15 +6,14 @@ It never prints the private key.
 import argparse
 import json
 import shlex
-from functools import partial
 from pathlib import Path
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument, checked
+from smartgw.cli.parser import argument, check_cluster, check_host, checked
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrolment import enrolment_entry
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.protocol.ids import check_app_id
 
 HELP = "make the key of a host or of a cluster, and print its public key"
 EXAMPLES = """\
@@ -80,9 +79,6 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
         f"[identity]\nseed_file = {json.dumps(str(args.path.absolute()), ensure_ascii=False)}\n"
     )
 
-
-check_host = partial(check_id, "host id")
-check_cluster = partial(check_id, "cluster id")
 
 ARGUMENTS = (
     argument(

@@ -34,8 +34,8 @@ class GatewayView(Protocol):
     def status(self) -> Mapping[str, Any]:
         """Return the status as JSON values, by section.
 
-        `gateway`: id, cluster, version, pid, started_at (Unix seconds), compiled (see
-        smartgw.base.build.native), base_domains, http (addresses), internal; `bus`: connected, servers
+        `gateway`: id, cluster, version, pid, started_at (Unix seconds), compiled,
+        base_domains, http (addresses), internal; `bus`: connected, servers
         (number), reconnects, drops; `traffic`: requests, in_flight, connections,
         upstream_connections, by_status {"2xx": n}, own_errors {reason: n}; `discovery`: messages,
         refused {reason: n}; `access_log`: written, dropped; `peers`: mode, epoch, affinity,

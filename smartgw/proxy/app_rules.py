@@ -7,10 +7,9 @@ from functools import partial
 from typing import cast
 
 from smartgw.base.hostnames import canonical_label
-from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal
+from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal, Secret
 from smartgw.base.settings.trusted_headers import FROM_PROXIES
 from smartgw.base.vault import Vault, reveal
-from smartgw.features.tenants.records import Secret
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.routing.rules.document import Rules, RulesFault, RulesRefused

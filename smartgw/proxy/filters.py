@@ -14,12 +14,12 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare, connection_limits, may_have_more
 from smartgw.base.hostname import hostname_of
 from smartgw.base.os import descriptors
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.features.metering.data.default_catalog import default_catalog
 from smartgw.features.metering.data.filter import CallMeter
 from smartgw.features.metering.data.models import Catalogues
 from smartgw.features.metering.data.stored_responses import StoredResponses
 from smartgw.proxy import edge
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.proxy.auth.filter import Authenticator, reaches_tenant
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.https import HttpsRules

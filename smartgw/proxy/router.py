@@ -13,6 +13,7 @@ from typing import Final, cast
 from smartgw.base.capacity import limit_named_in
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import FallbackCause
+from smartgw.base.telemetry.labels import TokenKind
 from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns, cooldown_seconds
 from smartgw.features.metering.data.fallback import DECLINED, Fallback, SavedResponse
 from smartgw.features.metering.data.filter import for_host
@@ -38,7 +39,7 @@ from smartgw.routing.clusters.failover import (
     RetryPlan,
 )
 from smartgw.routing.clusters.forward_status import parse
-from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.tunnel_retries import (
     NOT_BEGUN,
     Begun,

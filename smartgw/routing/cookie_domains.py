@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.base.rights import DEFAULT_TENANT
 
 
 class ParentDomains:

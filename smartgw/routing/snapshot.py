@@ -10,7 +10,7 @@ from itertools import accumulate
 from typing import Final
 
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.routing.cookie_domains import ParentDomains
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.routing.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits

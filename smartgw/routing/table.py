@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.reserved_names import Reserved, default_label
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import Secret
 from smartgw.base.telemetry.sharded_dict import ShardedDict
-from smartgw.features.tenants.records import Secret
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost, routed_and_drained
 from smartgw_hosts.protocol.enrolment import allows

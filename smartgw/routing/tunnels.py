@@ -1,10 +1,9 @@
 """What the processes of a gateway tell each other about tunnels (contract 13)."""
 
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Final
 
-from smartgw.features.tunnels.admission import OpeningNonce
+from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.opening import OpeningFault, TunnelOpening
 
@@ -17,17 +16,22 @@ HANDOVER_SECONDS: Final = 15.0
 has to find every worker of the new generation, which can take many dials."""
 
 
-class TunnelEnd(StrEnum):
-    """Why a tunnel has ended."""
+NONCE_SECONDS: Final = 10.0
 
-    DRAINED = "drained"
-    """The host or this gateway ends."""
-    REPLACED = "replaced"
-    """The host has a newer process, or joins in another way."""
-    LOST = "lost"
-    """The connection broke, or the host was silent."""
-    REVOKED = "revoked"
-    """The host lost its enrolment."""
+
+class OpeningNonce:
+    """The nonce of one connection. It serves for one opening. Times are monotonic seconds."""
+
+    __slots__ = ("_issued", "_value")
+
+    def __init__(self, value: str, now: float) -> None:
+        self._value: str | None = value
+        self._issued = now
+
+    def take(self, value: str, now: float) -> bool:
+        """Use the nonce. Return whether it is this value, unused and fresh."""
+        expected, self._value = self._value, None
+        return value == expected and now - self._issued <= NONCE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
-from smartgw.base.secrets import secrets_in
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RULES,
@@ -37,15 +38,8 @@ from smartgw.features.hosts.drain_records import DRAINS, HostDrain
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.keys.records import key_key
 from smartgw.features.rollouts.records import RolloutPiece
-from smartgw.features.tenants.records import (
-    SECRETS,
-    GatewayApart,
-    Secret,
-    Tenant,
-    secret_key,
-    tenant_key,
-)
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
+from smartgw.features.tenants.records import GatewayApart, Tenant, tenant_key
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.disk.checksums import Checksums

@@ -21,6 +21,8 @@ from smartgw.base.hostnames import (
     is_origin,
 )
 from smartgw.base.reserved_names import default_label
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import SECRETS, Secret
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RULE_PARTS,
@@ -74,17 +76,15 @@ from smartgw.features.rollouts.records import (
 )
 from smartgw.features.tenants.records import (
     GATEWAYS,
-    SECRETS,
     TENANTS,
     GatewayApart,
-    Secret,
     Tenant,
     read_gateway,
     read_secret,
     read_tenant,
     tenant_members,
 )
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms, read_terms, write_terms
 from smartgw.routing.policy import (
     DEFAULT_POLICY,

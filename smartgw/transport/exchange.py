@@ -11,15 +11,15 @@ from enum import Enum, IntEnum, auto
 from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_key import caller_of, identity_key
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.labels import TokenKind
 from smartgw.base.telemetry.traces import Trace
 from smartgw.features.metering.data.call import MeteredCall
-from smartgw.proxy.limits.budgets import identity_key
 from smartgw.routing.canary import RolloutSide
 from smartgw.routing.clusters.failover import RetryPlan
-from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.rules.routed import PluginResponse, Routed

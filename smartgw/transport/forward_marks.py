@@ -7,14 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.labels import TokenFault
 from smartgw.routing.clusters import peer_hello
-from smartgw.routing.clusters.forward_tokens import (
-    NONCE_BYTES,
-    ForwardToken,
-    Keyring,
-    TokenFault,
-    verify,
-)
+from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, ForwardToken, Keyring, verify
 from smartgw_hosts.http.heads import RequestHead
 
 _COMMA: Final = 0x2C

@@ -7,7 +7,7 @@ and so saves 3,000 instructions.
 from collections.abc import Sequence
 from typing import Final
 
-from smartgw.proxy.limits.span import SECOND
+from smartgw.base.clock import SECOND
 
 _SECONDS: Final = [b"%d" % seconds for seconds in range(61)]
 

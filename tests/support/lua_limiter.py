@@ -10,6 +10,7 @@ from typing import Any
 
 import hiredis
 
+from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import (
     Budget,
     Charged,
@@ -20,7 +21,7 @@ from smartgw.proxy.limits.budgets import (
 )
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import SCRIPT, Check, words
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from tests.support.servers import Valkey
 

@@ -14,14 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from smartgw.routing.clusters.forward_tokens import (
-    ForwardToken,
-    Keyring,
-    PairKey,
-    TokenFault,
-    TokenKind,
-    TokenSigner,
-)
+from smartgw.base.telemetry.labels import TokenFault, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken, Keyring, PairKey, TokenSigner
 from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import parse

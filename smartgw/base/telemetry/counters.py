@@ -7,8 +7,7 @@ from typing import Any, Final
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.histogram import Histogram
-from smartgw.routing.clusters.forward_tokens import TokenFault, TokenKind
-from smartgw.routing.tunnels import TunnelEnd
+from smartgw.base.telemetry.labels import TokenFault, TokenKind, TunnelEnd
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.tunnel.opening import OpeningFault
 

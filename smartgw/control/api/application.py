@@ -34,14 +34,7 @@ from smartgw.control.api.responses import ApiError, Handler, answer_errors, json
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.control.api.wait import Waits
 from smartgw.control.feature import GatewayView
-from smartgw.control.health.api import (
-    HEALTHZ,
-    ClustersApi,
-    DiscoveryApi,
-    Observed,
-    ProblemsApi,
-    healthz,
-)
+from smartgw.control.health.api import HEALTHZ, DiscoveryApi, Observed, ProblemsApi, healthz
 from smartgw.control.health.installation_api import InstallationApi
 from smartgw.features.apps.api.apps import Control
 from smartgw.features.apps.api.explain import Explain
@@ -51,6 +44,7 @@ from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.gateways import GatewaysApi
 from smartgw.features.changes.api.history import ChangesApi
+from smartgw.features.clusters.api import ClustersApi
 from smartgw.features.dashboard.api import LIVE, LiveStreams, OverviewApi, answer
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi

@@ -18,7 +18,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from smartgw.base.rights import Right
+from smartgw.base.rights import DEFAULT_TENANT, Right
 from smartgw.cli.operator_proof import NONCE_FIELD
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.quotas import ServiceRates
@@ -37,7 +37,6 @@ from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.features.remote.authentication import calling_gateway
 from smartgw.features.tenants.records import GatewayApart, gateway_key
 from smartgw.features.tenants.suspension import suspension_message
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.interface import DurableState, StateUnavailable
 from smartgw_hosts.protocol.strict_json import parse_object

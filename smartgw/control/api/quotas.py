@@ -10,15 +10,16 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from smartgw.base.client_key import caller_of
+from smartgw.base.client_key import caller_of, identity_key
+from smartgw.base.clock import SECOND
 from smartgw.base.errors import counted
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.control.api.responses import CALLER, LEFT, ApiError, Handler, RateLimitFields
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused, identity_key
+from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused
 from smartgw.proxy.limits.budgets import Left as OfBudget
 from smartgw.proxy.limits.meter import Meter
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER
 

@@ -13,8 +13,21 @@ from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.operations import Call, Reply
-from smartgw.control.api.responses import ApiError, BadBody, Tags, holds, rfc3339, tags, unchanged
+from smartgw.control.api.models import Error
+from smartgw.control.api.operations import (
+    Call,
+    Reply,
+    ResponseSpec,
+)
+from smartgw.control.api.responses import (
+    ApiError,
+    BadBody,
+    Tags,
+    holds,
+    rfc3339,
+    tags,
+    unchanged,
+)
 from smartgw.control.api.rights import unknown
 from smartgw.features.tenants.ownership import tenants_of
 from smartgw.state.desired import Desired, Skipped, StateChange, Stored
@@ -481,3 +494,9 @@ def clash() -> ApiError:
     """Return the error for a change that conflicted with others repeatedly."""
     message = "others changed it at the same time, again and again; nothing of yours is stored"
     return ApiError(409, "conflict", message)
+
+
+AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
+REFUSED: Final = ResponseSpec(
+    409, "It does not fit the state, or others changed it at once.", Error
+)

@@ -1,8 +1,7 @@
 """Refuses what a service has no right to (contract 16.16)."""
 
-from smartgw.base.rights import Right, ServiceRights
+from smartgw.base.rights import DEFAULT_TENANT, Right, ServiceRights
 from smartgw.control.api.responses import ApiError, BadBody
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 
 
 def allow(

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
+from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
@@ -20,7 +21,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.tenants.quotas import Quota, exceeded_message
 from smartgw.features.tenants.records import Tenant
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER
 from smartgw.state.interface import DurableState

@@ -3,12 +3,11 @@
 import asyncio
 import heapq
 import json
-import math
 import resource
 import time
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from itertools import chain
 from operator import itemgetter
@@ -25,17 +24,15 @@ from smartgw.base.telemetry.traffic_counts import median_ms
 from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
-from smartgw.control.api.responses import ApiError, json_body, parameter, rfc3339
+from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.feature import GatewayView
 from smartgw.control.health.heartbeat import SharedProblem
 from smartgw.control.health.status import app_families, call_families
 from smartgw.control.health.texts import RUNBOOK, USUAL
 from smartgw.control.health.traffic import STEP
+from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
 from smartgw.features.tunnels.dialled import TunnelledHosts
-from smartgw.routing.clusters.view import Mode
 from smartgw.state.desired import Desired
-from smartgw_hosts.ownership.clusters import PATH, ClusterList
-from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.registry.records import HostRecord
 
 MAX_APPS_IN_STATUS = 1000
@@ -96,7 +93,7 @@ HOSTS = Operation(
     "Every host that this gateway knows, with its state, the reason and since when.",
     "hosts",
     Access.SERVICE,
-    (ResponseSpec(200, "A page of hosts, by id.", models.HostFulls),),
+    (ResponseSpec(200, "A page of hosts, by id.", HostFulls),),
     query=models.Page,
 )
 HOST = Operation(
@@ -107,7 +104,7 @@ HOST = Operation(
     "A host that this gateway knows.",
     "hosts",
     Access.SERVICE,
-    (ResponseSpec(200, "The host.", models.HostFull),),
+    (ResponseSpec(200, "The host.", HostFull),),
 )
 STATUS = Operation(
     "status",
@@ -326,7 +323,7 @@ HOSTS_IN_BRIEF = Operation(
     "The hosts of this cluster that were verified, up to a second old.",
     "discovery",
     Access.OPEN,
-    (ResponseSpec(200, "A page of hosts, by id.", models.HostBriefs),),
+    (ResponseSpec(200, "A page of hosts, by id.", HostBriefs),),
     query=models.Page,
 )
 
@@ -386,70 +383,6 @@ class DiscoveryApi:
             if len(made) % HOSTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
         return made
-
-
-CLUSTERS = Operation(
-    "discover_clusters",
-    "GET",
-    PATH,
-    "Clusters",
-    "The list of clusters that is in force, and how old it is, in Age.",
-    "discovery",
-    Access.OPEN,
-    (
-        ResponseSpec(200, "The list.", models.ClusterListing),
-        ResponseSpec(404, "This gateway has no directory of clusters.", models.Error),
-        ResponseSpec(503, "No list is in force: owners are unknown.", models.Error),
-    ),
-)
-OWNER = Operation(
-    "discover_owner",
-    "GET",
-    "/api/v3/discovery/owner",
-    "The owner of an app",
-    "The cluster that answers for an app when it can; any other passes requests on to it.",
-    "discovery",
-    Access.OPEN,
-    (ResponseSpec(200, "The owner, null when it is unknown.", models.Owner),),
-    query=models.OwnerOf,
-)
-
-
-class ClustersApi:
-    """The operations are in `bounds`."""
-
-    def __init__(self, gateway: GatewayView) -> None:
-        self._gateway = gateway
-        self._made: tuple[ClusterList, bytes] | None = None
-        self.bounds: tuple[Bound, ...] = ((CLUSTERS, self._clusters), (OWNER, self._owner))
-
-    async def _clusters(self, call: Call) -> web.Response:
-        directory = self._gateway.directory
-        if directory is None or directory.view.mode is Mode.NONE:
-            message = "this gateway has no directory of clusters; it serves one alone"
-            raise ApiError(404, "no_directory", message)
-        clusters, age = directory.view.clusters, directory.confirmed_ago
-        if clusters is None or age is None:
-            message = "no list of clusters is in force, so owners are unknown; ask again"
-            raise ApiError(503, "directory_unknown", message, fields={"Retry-After": "5"})
-        if self._made is None or self._made[0] is not clusters:
-            self._made = clusters, clusters.text() + b"\n"
-        fields: Mapping[str, str] = {"Age": str(math.ceil(age))}
-        return web.Response(body=self._made[1], content_type="application/json", headers=fields)
-
-    async def _owner(self, call: Call) -> Reply:
-        query: models.OwnerOf = call.query
-        app_id = parameter(check_app_id, query.app, "app")
-        directory = self._gateway.directory
-        view = None if directory is None else directory.view
-        return Reply(
-            models.Owner(
-                app_id=app_id,
-                owner=None if view is None else view.owner(app_id),
-                epoch=None if view is None else view.epoch,
-                mode="none" if view is None else view.mode.value,
-            )
-        )
 
 
 PROBLEMS = Operation(

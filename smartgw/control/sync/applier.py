@@ -15,6 +15,7 @@ from functools import cached_property, partial
 from typing import Final, Protocol
 
 from smartgw.base.identity import own_identity
+from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
@@ -22,7 +23,6 @@ from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, Stat
 from smartgw.control.sync.nack_file import JudgedFile
 from smartgw.control.sync.nacks import NackReason, Refusals
 from smartgw.features.apps.rule_records import RULES, RulesHead, ruled_app, rules_key
-from smartgw.features.tenants.records import SECRETS, Secret
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.interface import without_authorship
 from smartgw.state.kinds import subject_of

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.secrets import Secret
 from smartgw.base.vault import sealed_by
 from smartgw.features.certificates import records as certificate_records
 from smartgw.features.dns.records import ZoneHead
-from smartgw.features.tenants.records import Secret
 from smartgw.state import jetstream
 from smartgw.state import kinds as records
 from smartgw.state.buckets import DURABLE, BucketKind

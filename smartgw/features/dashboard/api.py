@@ -37,7 +37,9 @@ from smartgw.control.api.rights import allow
 from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
 from smartgw.control.feature import GatewayView
 from smartgw.control.health.api import desired_of, host_json
+from smartgw.features.apps.api.models import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
+from smartgw.features.hosts.api.models import HostFull
 from smartgw_hosts.registry.records import HostRecord
 
 _TYPES: Final = {
@@ -127,7 +129,7 @@ class AppRow(models.Model):
     """An app, as this gateway sees it. Counts are those of the last minute."""
 
     app_id: str = Field(examples=["shop"])
-    state: models.AppStateName | None = Field(description="null: it is not registered.")
+    state: AppStateName | None = Field(description="null: it is not registered.")
     problem: Literal["critical", "warning", "info"] | None = Field(
         description="The severity of its worst problem."
     )
@@ -150,7 +152,7 @@ class AppRows(models.Model):
     total: int = Field(examples=[1])
 
 
-class HostRow(models.HostFull):
+class HostRow(HostFull):
     """A host with its requests of the last minute."""
 
     requests: int = Field(examples=[602])

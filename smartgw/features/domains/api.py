@@ -40,6 +40,7 @@ from smartgw.control.feature import GatewayView
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.models import Domain, DomainList, DomainsPage, DomainWrite
 from smartgw.features.domains.names import WILDCARD, NameRefused, canonical_domain, proven_at
 from smartgw.features.domains.proofs import (
     PROVEN,
@@ -78,8 +79,8 @@ LIST_DOMAINS = Operation(
     "By domain. Exact hostnames that a service wrote into an app are not among them.",
     "domains",
     Access.SERVICE,
-    (ResponseSpec(200, "A page of domains.", models.DomainList), _AWAY),
-    query=models.DomainsPage,
+    (ResponseSpec(200, "A page of domains.", DomainList), _AWAY),
+    query=DomainsPage,
     about=About.TENANTS,
 )
 READ_DOMAIN = Operation(
@@ -90,7 +91,7 @@ READ_DOMAIN = Operation(
     "The records to set, what each cluster sees, and what is missing.",
     "domains",
     Access.SERVICE,
-    (ResponseSpec(200, "The domain.", models.Domain), _UNKNOWN, _AWAY),
+    (ResponseSpec(200, "The domain.", Domain), _UNKNOWN, _AWAY),
     versioned=True,
 )
 PUT_DOMAIN = Operation(
@@ -103,14 +104,14 @@ PUT_DOMAIN = Operation(
     "domains",
     Access.SERVICE,
     (
-        ResponseSpec(200, "Claimed before.", models.Domain),
-        ResponseSpec(201, "Claimed.", models.Domain),
+        ResponseSpec(200, "Claimed before.", Domain),
+        ResponseSpec(201, "Claimed.", Domain),
         ResponseSpec(403, "A session asks for what only services may.", models.Error),
         ResponseSpec(404, "The app is not registered.", models.Error),
         ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
         _AWAY,
     ),
-    body=models.DomainWrite,
+    body=DomainWrite,
 )
 CHECK_DOMAIN = Operation(
     "check_domain",
@@ -121,7 +122,7 @@ CHECK_DOMAIN = Operation(
     "domains",
     Access.SERVICE,
     (
-        ResponseSpec(200, "What was seen.", models.Domain),
+        ResponseSpec(200, "What was seen.", Domain),
         _UNKNOWN,
         ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
         _AWAY,
@@ -166,7 +167,7 @@ class Domains:
         )
 
     async def _list(self, call: Call) -> Reply:
-        page: models.DomainsPage = call.query
+        page: DomainsPage = call.query
         await _read_suffixes()
 
         def wanted(record: Record) -> bool:
@@ -184,7 +185,7 @@ class Domains:
 
     async def _put(self, call: Call) -> Reply:
         app_id, domain = await self._subject(call)
-        wanted: models.DomainWrite = call.body
+        wanted: DomainWrite = call.body
         watcher, durable = self._known()
         key = domain_key(domain, app_id)
         if call.service.role is Role.SESSION:
@@ -513,7 +514,7 @@ def _for_sessions(operation: Operation, do: Do, metering: Metering) -> Bound:
     return replace(operation, access=Access.SIGNED_IN), charged
 
 
-def _check_session(wanted: models.DomainWrite, claims: int) -> None:
+def _check_session(wanted: DomainWrite, claims: int) -> None:
     """Refuse what only services may ask for; `claims` stand before a new one. Raises ApiError."""
     if wanted.mapped or wanted.source is not None:
         message = 'only a service has a domain served: send {"mapped": false}'

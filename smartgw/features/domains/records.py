@@ -77,7 +77,7 @@ class DomainClaim:
 
     @property
     def life(self) -> Life:
-        """Return the claim as a `smartgw.features.domains.lifecycle.Life`, without the time of its next check."""
+        """Return the claim as a `Life`, without the time of its next check."""
         return Life(self.state, self.mapped, self.since, None, self.token, proof=self.proof)
 
 

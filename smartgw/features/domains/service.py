@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
@@ -33,7 +34,6 @@ from smartgw.features.domains.records import (
 )
 from smartgw.features.domains.scheduler import LookTurns
 from smartgw.features.tenants.ownership import suspended_holder
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import (
     Conflict,

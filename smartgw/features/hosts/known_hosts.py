@@ -1,16 +1,20 @@
 """All hosts of a gateway as one table: those that announce themselves, and those that dial it."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from smartgw.base.identity import shown
+from smartgw.base.settings.load import Settings
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
+from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
+from smartgw_hosts.protocol.messages import MessageFault as Refusal
 from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
+from smartgw_hosts.resolver import CachingResolver
 
 
 class KnownHosts:
@@ -108,3 +112,65 @@ class KnownHosts:
         if self.discovery is not None:
             records = self.discovery.wrong_clocks.shown(records, time.monotonic())
         return [shown(record, self.drained) for record in records] if self.drained else records
+
+
+# Reasons of an unhealthy host that nobody may speak to any more (contract 1.4).
+_UNTRUSTED = frozenset(
+    (
+        Refusal.NOT_ENROLLED,
+        Refusal.EXPIRED_ENROLMENT,
+        Refusal.WRONG_CLUSTER,
+        Refusal.KEY_CHANGED,
+    )
+)
+
+
+def host_update(
+    record: HostRecord, drained: Collection[str], resolver: CachingResolver
+) -> HostUpdate:
+    """Return the update for the routing table from a host's record.
+
+    Hosts in `drained` get no new callers.
+    """
+    healthy = record.state is HostState.HEALTHY
+    return HostUpdate(
+        host_id=record.host_id,
+        address=record.address,
+        key=record.key,
+        apps=record.apps,
+        weight=record.weight,
+        routed=healthy and record.host_id not in drained,
+        cut=record.reason in _UNTRUSTED,
+        resolved=resolver.known(parse_address(record.address).host, record.host_id),
+        granted=record.granted,
+        drained=healthy and record.host_id in drained,
+        http2=record.http2,
+        version=record.version,
+        region=record.region,
+        unresponsive=record.reason == APP_UNRESPONSIVE,
+    )
+
+
+def shown(record: HostRecord, drained: Collection[str]) -> HostRecord:
+    """Return the record for the status, where a healthy drained host is shown as `drained`."""
+    if record.host_id not in drained or record.state is not HostState.HEALTHY:
+        return record
+    undo = f"smartgw drain --host {record.host_id} --undo"
+    return replace(record, state=HostState.DRAINED, reason=f"by an operator; {undo}", detail="")
+
+
+def pool_settings(settings: Settings) -> PoolSettings:
+    """Return the settings for the pool of hosts."""
+    discovery = settings.discovery
+    return PoolSettings(
+        heartbeat=discovery.heartbeat,
+        missed=discovery.missed,
+        provisional_ttl=discovery.provisional_ttl,
+        unhealthy_ttl=discovery.unhealthy_ttl,
+        reverify=discovery.reverify,
+        skew=discovery.skew,
+        max_provisional=discovery.max_provisional,
+        max_provisional_bytes=discovery.max_provisional_bytes,
+        max_hosts=discovery.max_hosts,
+        trust=settings.trust.mode,
+    )

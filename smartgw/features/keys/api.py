@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import (
     Id,
@@ -23,7 +24,7 @@ from smartgw.control.api.fields import (
     judged,
     unix_of,
 )
-from smartgw.control.api.models import AppPattern, Error
+from smartgw.control.api.models import Error
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -37,6 +38,7 @@ from smartgw.control.api.resources import DurableSource, Records, etag_of, first
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named, unknown
 from smartgw.features.apps.terms import Units
+from smartgw.features.hosts.api.models import AppPattern
 from smartgw.features.keys.records import (
     KEYS,
     MAX_APPS,
@@ -45,14 +47,7 @@ from smartgw.features.keys.records import (
     check_key_id,
     key_key,
 )
-from smartgw.proxy.auth.api_keys import (
-    ALPHABET,
-    DEFAULT_TENANT,
-    ID_ALPHABET,
-    ApiKey,
-    digest_of,
-    make_text,
-)
+from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, digest_of, make_text
 from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.desired import Desired, Stored

@@ -9,11 +9,13 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import Secret
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.rollouts.rollout import keys_for
-from smartgw.features.tenants.records import Secret, Tenant
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
+from smartgw.features.tenants.records import Tenant
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired, Skipped, value_of
 from smartgw.state.disk.checksums import Checksums
 from smartgw.state.kinds import App, RecordKind, app_key, encode, key_of, kind_of

@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.secrets import Secret
 from smartgw.control.sync.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
 from smartgw.features.changes.references import apps_named
@@ -24,7 +25,6 @@ from smartgw.features.rollouts.rollout import (
 from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
 from smartgw.features.tenants.grants import shared_deployments
 from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import Secret
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
 from smartgw.state.interface import ChangeRefused, NameTaken

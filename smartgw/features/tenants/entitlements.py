@@ -7,12 +7,12 @@ import json
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from smartgw.base.secrets import MAX_REVEALED_BYTES, secrets_in
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, secrets_in
 from smartgw.features.apps.rule_records import RulesHead, rules_key
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
-from smartgw.features.tenants.records import Secret, Tenant, tenant_key
+from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger, tenants_touched
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import App, RecordKind, kind_of, subject_of

@@ -8,14 +8,13 @@ matter which record is written, or in which order.
 import math
 from collections.abc import Iterator, Mapping
 
-from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.domains.lifecycle import OVER
 from smartgw.features.domains.names import wildcard_of
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants.entitlements import rules_in
 from smartgw.features.tenants.ownership import suspended_holder
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.access_policy import LlmTerms
 from smartgw.routing.model_catalogue import Catalogue
 from smartgw.routing.policy import AppState

@@ -1,9 +1,10 @@
 """Tells whose a record is (contract 16.16)."""
 
+from smartgw.base.secrets import Secret
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, ruled_app
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.features.tenants.records import GatewayApart, Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange

@@ -9,13 +9,12 @@ from hashlib import sha256
 from ipaddress import ip_network
 from typing import Any, Final
 
-from smartgw.base.secrets import check_secret_name
+from smartgw.base.secrets import Secret, check_secret_name
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import check_members
 
 TENANTS: Final = "tenants"
-SECRETS: Final = "secrets"
 GATEWAYS: Final = "gateways"
 MAX_TENANTS: Final = 100
 """Of one gateway apart."""
@@ -23,8 +22,6 @@ MAX_NETWORKS: Final = 64
 BOUNDS: Final = range(1_000_001)
 ROTATION_SECONDS: Final = 86_400
 DIGEST_PATTERN: Final = "[0-9a-f]{64}"
-_SEAL_BYTES: Final = 12 + 24 + 16
-"""What sealing adds to a secret before base64: the key id, the nonce and the tag."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,24 +59,6 @@ class Tenant:
         """Return the limit of a quota."""
         override = self.override(quota)
         return QUOTAS[quota].default if override is None else override
-
-
-@dataclass(frozen=True, slots=True)
-class Secret:
-    """A value that the vault has sealed. `tenant` is None for the plugins of all apps."""
-
-    tenant: str | None
-    name: str
-    sealed: str
-
-    @property
-    def key(self) -> str:
-        return secret_key(self.tenant, self.name)
-
-    @property
-    def size(self) -> int:
-        """The length of the value in bytes, which is known without decrypting it."""
-        return max(0, len(self.sealed) * 3 // 4 - _SEAL_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,11 +103,6 @@ def token_digest(token: str) -> str:
 def tenant_key(tenant: str) -> str:
     """Return the key of a tenant's record."""
     return f"{TENANTS}.{tenant}"
-
-
-def secret_key(tenant: str | None, name: str) -> str:
-    """Return the key of a secret. No id of a tenant is `_`."""
-    return f"{SECRETS}.{tenant or '_'}.{name}"
 
 
 def gateway_key(gateway: str) -> str:

@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from smartgw.base.secrets import secrets_in
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import Secret, secrets_in
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import GatewayApart, Secret
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey
+from smartgw.features.tenants.records import GatewayApart
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.kinds import App, Record, app_key, encode

@@ -2,29 +2,12 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
 
 from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
-
-NONCE_SECONDS: Final = 10.0
-
-
-class OpeningNonce:
-    """The nonce of one connection. It serves for one opening. Times are monotonic seconds."""
-
-    __slots__ = ("_issued", "_value")
-
-    def __init__(self, value: str, now: float) -> None:
-        self._value: str | None = value
-        self._issued = now
-
-    def take(self, value: str, now: float) -> bool:
-        """Use the nonce. Return whether it is this value, unused and fresh."""
-        expected, self._value = self._value, None
-        return value == expected and now - self._issued <= NONCE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,9 @@ from typing import Final, NamedTuple, Protocol, cast
 from smartgw.base.client_key import caller_of
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.identity import identity_of
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.base.telemetry.problem import PartFault, ProblemId
 from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
@@ -37,7 +39,6 @@ from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.tunnels import (
     HANDOVER_SECONDS,
@@ -46,7 +47,6 @@ from smartgw.routing.tunnels import (
     AskedOpening,
     EndedTunnel,
     RefusedTunnel,
-    TunnelEnd,
     TunnelPlace,
 )
 from smartgw.state.desired import Desired, Stored

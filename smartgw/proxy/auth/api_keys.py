@@ -11,13 +11,13 @@ from hashlib import sha256
 from typing import Final
 
 from smartgw.base.errors import Reason
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.proxy.auth.scopes import EVERYTHING
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw_hosts.protocol.enrolment import allows
 
 PREFIX: Final = "sgw_"
-DEFAULT_TENANT: Final = "default"
 ID_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
 ALPHABET: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _TEXT: Final = re.compile(r"(sgw_([0-9a-z]{12})_[0-9A-Za-z]{32})([0-9A-Za-z]{6})")

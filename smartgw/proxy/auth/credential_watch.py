@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT, ApiKey, refusal_of
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.proxy.auth.api_keys import ApiKey, refusal_of
 from smartgw.proxy.auth.scopes import may_use
 from smartgw.proxy.plugins import consumers
 from smartgw.routing.consumer import (

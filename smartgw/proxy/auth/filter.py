@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.proxy.auth.api_keys import (
-    DEFAULT_TENANT,
     PREFIX,
     ApiKey,
     digest_of,

@@ -3,15 +3,15 @@
 This module does it in memory, `window.lua` in the store.
 """
 
-import hashlib
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
 from smartgw.proxy.limits.bucket import UnitBucket
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
 
@@ -101,11 +101,6 @@ class Unavailable:
 
 
 ChargeOutcome = Charged | Refused | Unavailable
-
-
-def identity_key(*parts: str) -> str:
-    """Return a word for a key that does not reveal the identity."""
-    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
 
 
 def outcome(budgets: Sequence[Budget], wait: int, results: Sequence[int]) -> Charged | Refused:

@@ -11,11 +11,12 @@ from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.client_key import caller_of
+from smartgw.base.clock import SECOND
 from smartgw.base.errors import ANSWERS, Reason, counted
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.shared_counters import BROKEN, Check, SharedCounters
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction

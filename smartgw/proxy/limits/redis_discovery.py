@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from smartgw.base.os.exhaustion import exhausted
+from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError
 from smartgw_hosts.protocol.addresses import authority_of
@@ -190,3 +191,35 @@ async def _open(places: Places, address: StoreAddress) -> StoreConnection:
             raise StoreError(StoreFault.NOT_TRIED, f"{address}: {text}") from None
         raise StoreError(StoreFault.REFUSED, f"{address}: {error.strerror or error}") from None
     return connection
+
+
+def store_places(settings: Settings) -> Places | None:
+    """Return the settings of the store, or None if each process counts alone.
+
+    Raises OSError if a file in the settings cannot be read.
+    """
+    store = settings.store
+    if not store.servers:
+        return None
+    database, tls = 0, False
+    addresses = []
+    for server in store.servers:
+        scheme, _, rest = server.partition("://")
+        if scheme == "unix":
+            addresses.append(StoreAddress(path=rest))
+            continue
+        place, _, number = rest.partition("/")
+        addresses.append(StoreAddress(*split_host_port(place)))
+        database, tls = int(number or 0), scheme in ("valkeys", "rediss")
+    password = None
+    if store.password_file is not None:
+        password = store.password_file.read_text().partition("\n")[0].strip("\r")
+    return Places(
+        kind=store.kind,
+        addresses=tuple(addresses),
+        primary=store.primary or "",
+        username=store.username,
+        password=password,
+        tls=ssl.create_default_context(cafile=store.tls_ca) if tls else None,
+        database=database,
+    )

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
 
+from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import FairShare, may_have_more
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import redis_discovery as store_places
 from smartgw.proxy.limits.breaker import StoreBreaker, fault_of
 from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError, pack
 from smartgw.proxy.limits.redis_discovery import Places
-from smartgw.proxy.limits.span import SECOND
 
 if TYPE_CHECKING:
     from smartgw.base.telemetry.counters import Counters

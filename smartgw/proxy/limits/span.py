@@ -7,8 +7,7 @@ methods.
 from dataclasses import dataclass
 from typing import Final
 
-SECOND: Final = 1_000_000
-"""Times are whole microseconds."""
+from smartgw.base.clock import SECOND
 
 _CELLS: Final = 240
 _PLACES: Final = 250

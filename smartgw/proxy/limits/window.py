@@ -6,7 +6,8 @@ microseconds.
 
 from typing import Final
 
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.base.clock import SECOND
+from smartgw.proxy.limits.span import Span
 
 DAY: Final = 86_400 * SECOND
 NEVER: Final = -1

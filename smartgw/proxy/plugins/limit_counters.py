@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.shared_counters import BROKEN, SharedCounters
-from smartgw.proxy.limits.span import SECOND
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.proxy.plugins.limit import Charge
 from smartgw.transport.exchange import Exchange

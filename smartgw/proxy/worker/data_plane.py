@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from smartgw.base.identity import identity_of, own_identity, store_places
+from smartgw.base.identity import identity_of, own_identity
 from smartgw.base.os import memory
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.os.listeners import EDGE, HTTP, HTTPS, LINKS, TRUSTED, ListeningSocket
@@ -28,6 +28,7 @@ from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import Explanation, Question
 from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.redis_discovery import store_places
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update

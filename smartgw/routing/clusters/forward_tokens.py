@@ -7,12 +7,12 @@ import binascii
 import hashlib
 import hmac
 from collections.abc import Mapping, Sequence
-from enum import StrEnum
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from struct import Struct
 from typing import Final
 
+from smartgw.base.telemetry.labels import TokenFault, TokenKind
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import MAX_WITHOUT, Glob, SomeHosts
 from smartgw_hosts.protocol.identity import Identity, PublicKey
@@ -69,26 +69,6 @@ _ANY: Glob = (b"", b"")
 _ALL_HOSTS = SomeHosts()
 """What a route to another app asks for. One to some hosts of its own app names them."""
 _MAX_VALUE: Final[int] = (_LONGEST + 2) // 3 * 4
-
-
-class TokenKind(StrEnum):
-    """Why a request was forwarded."""
-
-    AFFINITY = "affinity"
-    FAILOVER = "failover"
-
-
-class TokenFault(StrEnum):
-    """Why a forward token is refused (contract 4.5)."""
-
-    SEVERAL = "several"
-    NO_LINK = "no_link"
-    MALFORMED = "malformed"
-    UNKNOWN_KEY = "unknown_key"
-    BAD_TAG = "bad_tag"
-    OTHER_AUDIENCE = "other_audience"
-    STALE = "stale"
-    REPLAYED = "replayed"
 
 
 _KINDS = {1: TokenKind.AFFINITY, 2: TokenKind.FAILOVER}

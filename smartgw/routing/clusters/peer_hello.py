@@ -8,13 +8,13 @@ import binascii
 from dataclasses import dataclass
 from struct import Struct
 
+from smartgw.base.telemetry.labels import TokenFault
 from smartgw.routing.clusters.forward_tokens import (
     KEY_ID_BYTES,
     NONCE_BYTES,
     TAG_BYTES,
     Keyring,
     PairKey,
-    TokenFault,
 )
 
 PATH = b"/.well-known/smartgw/link"

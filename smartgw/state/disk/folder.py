@@ -18,6 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from smartgw.base.identity import _FRESH_SEED, SEED
 from smartgw.state import predecessor
 from smartgw.state.disk.bundle import BUNDLE, HighestSeen
 from smartgw.state.disk.signed import COUNTS, FileFault, SnapshotRefused
@@ -73,7 +74,6 @@ def check(stamp: Stamp, cluster: str, seen: int) -> None:
 
 KEPT_ASIDE: Final = 5
 """Refused files that are kept to be looked at."""
-SEED, _FRESH_SEED = "identity.seed", "identity.new"
 _REMEDIES = {
     FileFault.ROLLED_BACK: "to go back on purpose remove the file named {generation} first",
     FileFault.FOREIGN_KEY: "a new identity cannot vouch for the old one's files: expected after a "

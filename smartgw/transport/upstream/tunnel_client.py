@@ -5,7 +5,8 @@ from typing import Final, Protocol
 
 import ngh2
 
-from smartgw.routing.tunnels import AdmittedTunnel, TunnelEnd
+from smartgw.base.telemetry.labels import TunnelEnd
+from smartgw.routing.tunnels import AdmittedTunnel
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.http2_client import (
     ClientOwner,

@@ -2,8 +2,9 @@
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
+from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import RETURN_SECONDS, TunnelEnd
+from smartgw.routing.tunnels import RETURN_SECONDS
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import UpstreamConnection

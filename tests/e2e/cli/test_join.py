@@ -18,7 +18,7 @@ import pytest
 from smartgw.cli.errors import CommandError
 from smartgw.commands.host import join
 from smartgw.commands.main import main
-from smartgw.control.api.models import AppWrite
+from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.cli import apps
 from smartgw_hosts.ownership.formula import owner
 from smartgw_hosts.protocol import enrolment

@@ -16,9 +16,10 @@ from typing import Any, cast
 from aiohttp.test_utils import make_mocked_request
 from pydantic import BaseModel
 
-from smartgw.control.api.models import AppWrite, DomainWrite
 from smartgw.control.api.operations import Call, Reply
 from smartgw.control.api.responses import REQUEST_ID, ApiError
+from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.domains.models import DomainWrite
 from smartgw.features.domains.prober import Claim, ProofProber, Seen
 from smartgw.features.domains.proofs import (
     PROVEN,

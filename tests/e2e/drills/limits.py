@@ -14,7 +14,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from smartgw.base.client_key import caller_of
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.base.clock import SECOND
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import SHARED, Table
 from tests.support.concurrent_requests import at_once
 from tests.support.gateway import Cluster

@@ -22,7 +22,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from smartgw.base.fair_share import auxiliary_limit
-from smartgw.routing.clusters.forward_tokens import KEY_ID_BYTES, TAG_BYTES, TokenKind
+from smartgw.base.telemetry.labels import TokenKind
+from smartgw.routing.clusters.forward_tokens import KEY_ID_BYTES, TAG_BYTES
 from smartgw.routing.clusters.peer_hello import hello
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from smartgw.cli.client import ApiEndpoint
-from smartgw.commands.status import apps_table, ask, head, hosts_table
+from smartgw.cli.tables import hosts_table
+from smartgw.commands.status import apps_table, ask, head
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
 from tests.support.gateway import Cluster, Config, Gateway, wait_until

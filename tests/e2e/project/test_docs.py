@@ -26,6 +26,7 @@ from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.readiness import Phase
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
+from smartgw.base.telemetry.labels import TokenFault
 from smartgw.base.telemetry.problem import ProblemId
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.sync.models import ChangeWrite
@@ -36,7 +37,6 @@ from smartgw.features.tunnels import dialled
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
 from smartgw.routing.clusters import view as clusters
-from smartgw.routing.clusters.forward_tokens import TokenFault
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw.state import service as shared
 from smartgw.state.disk import cache as last_desired

@@ -9,17 +9,10 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from smartgw.base.client_key import identity_key
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits import budgets
-from smartgw.proxy.limits.budgets import (
-    Budget,
-    Charged,
-    Left,
-    MemoryBudgets,
-    Refused,
-    Unavailable,
-    identity_key,
-)
+from smartgw.proxy.limits.budgets import Budget, Charged, Left, MemoryBudgets, Refused, Unavailable
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table

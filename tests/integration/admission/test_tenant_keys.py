@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 
+from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import BUCKET_SPAN, DAY_SPAN
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import BROKEN, words
-from smartgw.proxy.limits.span import SECOND
 from smartgw.proxy.limits.window import DAY
 from tests.support.lua_limiter import START, Script, nobody
 from tests.support.servers import Valkey

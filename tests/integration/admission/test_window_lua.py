@@ -7,9 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import BROKEN, SCRIPT, Check, words
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 from tests.support.gateway import wait_until
 from tests.support.lua_limiter import (

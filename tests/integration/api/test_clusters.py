@@ -8,11 +8,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
-from smartgw.control.api.models import ClusterListing as ClustersModel
 from smartgw.control.api.operations import AccessGuard, mount
 from smartgw.control.api.responses import answer_errors
 from smartgw.control.feature import GatewayView
-from smartgw.control.health.api import ClustersApi
+from smartgw.features.clusters.api import ClusterListing as ClustersModel
+from smartgw.features.clusters.api import ClustersApi
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.directory_server import entry, list_text

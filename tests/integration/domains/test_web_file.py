@@ -1,4 +1,4 @@
-"""The file that proves a domain, fetched from real sockets (smartgw/features/domains/web_file.py)."""
+"""The file that proves a domain, fetched from real sockets (web_file.py)."""
 
 import gzip
 from collections.abc import AsyncIterator, Callable

@@ -22,7 +22,7 @@ from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import is_form, requested_model
 from smartgw.features.metering.data.salts import salts_of
-from smartgw.features.tunnels.admission import OpeningNonce, TunnelTrust, judge
+from smartgw.features.tunnels.admission import TunnelTrust, judge
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw.routing.clusters.tunnel_retries import (
     Begun,
@@ -32,6 +32,7 @@ from smartgw.routing.clusters.tunnel_retries import (
     after_failure,
 )
 from smartgw.routing.model_catalogue import Deployment, Standing, candidates
+from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, PublicKey

@@ -11,7 +11,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from smartgw.features.tunnels.admission import Admission, OpeningNonce, TunnelTrust, judge
+from smartgw.features.tunnels.admission import Admission, TunnelTrust, judge
+from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity, encode64

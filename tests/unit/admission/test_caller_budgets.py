@@ -4,13 +4,14 @@ import json
 
 import pytest
 
+from smartgw.base.clock import SECOND
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.caller_budgets import CallerBudgets
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS
 from smartgw.features.metering.data.plan import CallPlan, plan
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY
 from smartgw.routing.access_policy import LlmTerms, TokenWeights, UnitBudgets

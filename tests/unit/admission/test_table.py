@@ -8,7 +8,8 @@ import tracemalloc
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.base.clock import SECOND
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import SHARED, Table
 from smartgw.proxy.limits.window import Window
 

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.proxy.limits.span import SECOND, Span
+from smartgw.base.clock import SECOND
+from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
 
 MINUTE = Span.of(60)

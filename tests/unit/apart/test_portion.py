@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.base.secrets import Secret
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.remote.cache import KeptBundle
 from smartgw.features.remote.scope import Portion
 from smartgw.features.remote.source import BundleSource
 from smartgw.features.remote.verify import Addressee, TakenBundle
-from smartgw.features.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.features.tenants.records import GatewayApart, Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import DIFFERENCE, BundleScope, HighestSeen

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.telemetry.labels import TokenKind
 from smartgw.proxy.auth.api_keys import digest_of, make_text
-from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.transport.exchange import Exchange
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of

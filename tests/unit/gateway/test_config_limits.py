@@ -6,10 +6,9 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.base.identity import store_places
 from smartgw.base.settings.limits import RatesConfig, StoreConfig
 from smartgw.base.settings.load import ConfigError, load
-from smartgw.proxy.limits.redis_discovery import StoreAddress
+from smartgw.proxy.limits.redis_discovery import StoreAddress, store_places
 
 BASE = """\
 cluster = "eu"

@@ -4,11 +4,12 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.telemetry.labels import TokenKind
 from smartgw.features.apps.catalog_bypass import find_bypasses
 from smartgw.features.apps.exposure import keep_internal
 from smartgw.features.remote.scope import Portion
 from smartgw.routing.access_policy import read_terms
-from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.state.desired import Desired, Draft, KeyValueEntry

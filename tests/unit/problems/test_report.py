@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.base.telemetry.problem import Severity
-from smartgw.commands.status import present_problems
+from smartgw.cli.tables import present_problems
 from smartgw.control.health.api import problem_json
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,

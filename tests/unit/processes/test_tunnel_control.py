@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.identity import pool_settings
 from smartgw.base.settings.core import Settings
+from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
 from smartgw.features.tunnels import service as tunnel_control
-from smartgw.features.tunnels.admission import OpeningNonce
 from smartgw.features.tunnels.joining import app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.verified_hosts import HostClaim
@@ -26,8 +26,8 @@ from smartgw.routing.tunnels import (
     AdmittedTunnel,
     AskedOpening,
     EndedTunnel,
+    OpeningNonce,
     RefusedTunnel,
-    TunnelEnd,
     TunnelPlace,
 )
 from smartgw.state.kinds import App, register

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.base.telemetry.labels import TokenFault, TokenKind
 from smartgw.routing.clusters.forward_tokens import (
     MAX_AGE_MS,
     MAX_COUNTER,
@@ -18,8 +19,6 @@ from smartgw.routing.clusters.forward_tokens import (
     ForwardToken,
     Keyring,
     PairKey,
-    TokenFault,
-    TokenKind,
     pair_key,
     verify,
 )

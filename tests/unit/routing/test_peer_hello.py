@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring, TokenFault
+from smartgw.base.telemetry.labels import TokenFault
+from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring
 from smartgw.routing.clusters.peer_hello import Handshake, accept, finish, hello
 from smartgw_hosts.protocol.identity import Identity
 

@@ -12,6 +12,7 @@ import pytest
 
 from smartgw.base.os import descriptors
 from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.secrets import Secret
 from smartgw.base.vault import Vault
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.tenant_admission import TenantAdmission
@@ -21,7 +22,7 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants import usage
 from smartgw.features.tenants.entitlements import Entitlements, QuotaExceeded
 from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import GatewayApart, Secret, Tenant
+from smartgw.features.tenants.records import GatewayApart, Tenant
 from smartgw.features.tenants.usage import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired

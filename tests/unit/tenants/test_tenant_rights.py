@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.rights import allow, tenant_named
@@ -22,7 +23,7 @@ from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tenants.api.self_service import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ownership import note_tenants, tenants_of
-from smartgw.features.tenants.records import Secret, Tenant, tenant_key
+from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.access_policy import read_terms

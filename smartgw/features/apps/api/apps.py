@@ -19,7 +19,17 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named
+from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
 from smartgw.features.apps.rule_records import rules_key, rules_part_key
+from smartgw.features.hosts.api.models import (
+    EnrolmentResource,
+    Enrolments,
+    EnrolmentsPage,
+    EnrolmentWrite,
+    TokenResource,
+    Tokens,
+    TokenWrite,
+)
 from smartgw.features.hosts.token_records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.routing.access_policy import read_terms, write_terms
@@ -48,8 +58,8 @@ LIST_APPS = Operation(
     "By id. Apps that hosts announce and nobody registered are not among them.",
     "apps",
     Access.SERVICE,
-    (ResponseSpec(200, "A page of apps.", models.Apps), _AWAY),
-    query=models.AppsPage,
+    (ResponseSpec(200, "A page of apps.", Apps), _AWAY),
+    query=AppsPage,
     about=About.TENANTS,
 )
 READ_APP = Operation(
@@ -60,7 +70,7 @@ READ_APP = Operation(
     "As it is in force at this gateway; Age says for how long that may be out of date.",
     "apps",
     Access.SERVICE,
-    (ResponseSpec(200, "The app.", models.AppResource), _AWAY),
+    (ResponseSpec(200, "The app.", AppResource), _AWAY),
     versioned=True,
 )
 PUT_APP = Operation(
@@ -73,12 +83,12 @@ PUT_APP = Operation(
     "apps",
     Access.SERVICE,
     (
-        ResponseSpec(200, "Replaced, or the same as before.", models.AppResource),
-        ResponseSpec(201, "Registered.", models.AppResource),
+        ResponseSpec(200, "Replaced, or the same as before.", AppResource),
+        ResponseSpec(201, "Registered.", AppResource),
         _TAKEN,
         _AWAY,
     ),
-    body=models.AppWrite,
+    body=AppWrite,
     versioned=True,
     about=About.TENANTS,
 )
@@ -106,8 +116,8 @@ LIST_ENROLMENTS = Operation(
     "Those made here, of every cluster; entries of enrolment files are not among them.",
     "enrolments",
     Access.SERVICE,
-    (ResponseSpec(200, "A page of enrolments.", models.Enrolments), _AWAY),
-    query=models.EnrolmentsPage,
+    (ResponseSpec(200, "A page of enrolments.", Enrolments), _AWAY),
+    query=EnrolmentsPage,
 )
 READ_ENROLMENT = Operation(
     "read_enrolment",
@@ -117,7 +127,7 @@ READ_ENROLMENT = Operation(
     "As it is in force at this gateway.",
     "enrolments",
     Access.SERVICE,
-    (ResponseSpec(200, "The enrolment.", models.EnrolmentResource), _AWAY),
+    (ResponseSpec(200, "The enrolment.", EnrolmentResource), _AWAY),
     versioned=True,
 )
 PUT_ENROLMENT = Operation(
@@ -129,12 +139,12 @@ PUT_ENROLMENT = Operation(
     "enrolments",
     Access.SERVICE,
     (
-        ResponseSpec(200, "Replaced, or the same as before.", models.EnrolmentResource),
-        ResponseSpec(201, "Enrolled.", models.EnrolmentResource),
+        ResponseSpec(200, "Replaced, or the same as before.", EnrolmentResource),
+        ResponseSpec(201, "Enrolled.", EnrolmentResource),
         _CLASH,
         _AWAY,
     ),
-    body=models.EnrolmentWrite,
+    body=EnrolmentWrite,
     versioned=True,
 )
 DELETE_ENROLMENT = Operation(
@@ -157,7 +167,7 @@ LIST_TOKENS = Operation(
     "Of every cluster, with the hosts that each has enrolled.",
     "enrolments",
     Access.SERVICE,
-    (ResponseSpec(200, "A page of tokens.", models.Tokens), _AWAY),
+    (ResponseSpec(200, "A page of tokens.", Tokens), _AWAY),
     query=models.Page,
 )
 PUT_TOKEN = Operation(
@@ -169,12 +179,12 @@ PUT_TOKEN = Operation(
     "enrolments",
     Access.SERVICE,
     (
-        ResponseSpec(200, "It was there already.", models.TokenResource),
-        ResponseSpec(201, "Created.", models.TokenResource),
+        ResponseSpec(200, "It was there already.", TokenResource),
+        ResponseSpec(201, "Created.", TokenResource),
         ResponseSpec(409, "There is another token with this id.", models.Error),
         _AWAY,
     ),
-    body=models.TokenWrite,
+    body=TokenWrite,
     versioned=True,
 )
 DELETE_TOKEN = Operation(
@@ -236,7 +246,7 @@ class Control:
     # ---- apps ----
 
     async def _list_apps(self, call: Call) -> Reply:
-        page: models.AppsPage = call.query
+        page: AppsPage = call.query
         state = page.state
         return await self._apps.page(
             call,
@@ -250,7 +260,7 @@ class Control:
 
     async def _put_app(self, call: Call) -> Reply:
         app_id = _app_id(call)
-        wanted: models.AppWrite = call.body
+        wanted: AppWrite = call.body
         app = app_of(app_id, wanted)
 
         def place(name: str) -> str:
@@ -293,7 +303,7 @@ class Control:
     # ---- enrolments ----
 
     async def _list_enrolments(self, call: Call) -> Reply:
-        page: models.EnrolmentsPage = call.query
+        page: EnrolmentsPage = call.query
         cluster = page.cluster
         return await self._enrolments.page(
             call,
@@ -325,7 +335,7 @@ class Control:
 
     async def _put_token(self, call: Call) -> Reply:
         cluster, token_id = _token(call)
-        wanted: models.TokenWrite = call.body
+        wanted: TokenWrite = call.body
         token = EnrolmentToken(
             token_id,
             wanted.digest,
@@ -372,7 +382,7 @@ class Control:
         }
 
 
-def app_of(app_id: str, wanted: models.AppWrite) -> App:
+def app_of(app_id: str, wanted: AppWrite) -> App:
     """Return the record of an app. Raises BadBody."""
     sticky = wanted.sticky
     try:
@@ -398,7 +408,7 @@ def app_of(app_id: str, wanted: models.AppWrite) -> App:
     )
 
 
-def enrolment_of(cluster: str, host_id: str, wanted: models.EnrolmentWrite) -> Enrolment:
+def enrolment_of(cluster: str, host_id: str, wanted: EnrolmentWrite) -> Enrolment:
     """Return the record of an enrolment."""
     key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
     expires = None if wanted.expires is None else models.unix_of(wanted.expires)

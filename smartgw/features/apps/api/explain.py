@@ -16,12 +16,12 @@ from pydantic import Field
 from smartgw.base.hostname import hostname_of
 from smartgw.control.api import models
 from smartgw.control.api.fields import Model
-from smartgw.control.api.models import PolicyResource
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
 from smartgw.control.feature import GatewayView
 from smartgw.control.health.api import HOSTS_AT_ONCE
+from smartgw.features.apps.api.models import PolicyResource
 from smartgw.proxy.explain import Question
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.cli import names as known
 from smartgw.cli import traffic
 from smartgw.cli.client import (
@@ -28,7 +29,6 @@ from smartgw.cli.parser import argument
 from smartgw.cli.wait import WAIT, conclude, patient
 from smartgw.features.apps.cli.llm_options import LLM_ARGUMENTS, llm_changes
 from smartgw.features.tenants.cli.tenants import suspended_tenants
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.routing.access_policy import TERMS, read_callers
 from smartgw.routing.policy import read_sticky
 

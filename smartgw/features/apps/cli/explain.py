@@ -24,7 +24,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, show, table, tell, width
 from smartgw.cli.parser import argument, key_id
 from smartgw.cli.suggest import nearest
-from smartgw.commands.status import problems_list
+from smartgw.cli.tables import problems_list
 from smartgw.features.apps.cli import things
 
 HELP = "say what a gateway would do with a request, and why"

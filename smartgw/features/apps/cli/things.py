@@ -6,7 +6,7 @@ from urllib.parse import quote, urlencode
 
 from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
 from smartgw.cli.output import beside, plural
-from smartgw.commands.status import hosts_table, problems_list
+from smartgw.cli.tables import hosts_table, problems_list
 
 MAX_ID = 64
 """No such id is longer."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
@@ -42,7 +43,6 @@ from smartgw.features.certificates.rotation import KeyRotation
 from smartgw.features.certificates.sites import Site, TenantSites, is_retired, own_sites
 from smartgw.features.domains.names import WILDCARD
 from smartgw.features.domains.scheduler import LookTurns
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.side_bucket import TELL_SECONDS, RecordBucket

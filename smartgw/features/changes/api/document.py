@@ -17,13 +17,13 @@ from pydantic import Field
 
 from smartgw.base.hostnames import is_hostname
 from smartgw.base.reserved_names import Reserved
-from smartgw.control.api import models
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
 from smartgw.control.sync.facts import with_facts, with_later_facts
 from smartgw.control.sync.models import ChangeWrite
 from smartgw.features.apps.api.apps import app_of, enrolment_of
+from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
 from smartgw.features.apps.rule_records import (
     PLATFORM,
@@ -39,9 +39,11 @@ from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import ID_BYTES, head_key, origin_of_key, part_name
 from smartgw.features.domains.api import moved_claims, released_claim, requested_claim
+from smartgw.features.domains.models import DomainWrite
 from smartgw.features.domains.names import WILDCARD, canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key
+from smartgw.features.hosts.api.models import EnrolmentWrite
 from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
@@ -69,7 +71,7 @@ _NAMES: Final = (
 )
 
 
-class _DomainEntry(models.DomainWrite):
+class _DomainEntry(DomainWrite):
     """A domain in a change. It has no field for its state, which only a proof can change."""
 
     app: str
@@ -281,7 +283,7 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
     data = json.dumps(value).encode()
     record: Record
     if section == "apps":
-        record = app_of(name, validated(models.AppWrite, data))
+        record = app_of(name, validated(AppWrite, data))
         if "state" not in value:
             document.stateless.add(app_key(name))
     elif section == "tenants":
@@ -291,7 +293,7 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
             document.stateless.add(record.key)
     else:
         cluster, _, host_id = name.partition("/")
-        record = enrolment_of(cluster, host_id, validated(models.EnrolmentWrite, data))
+        record = enrolment_of(cluster, host_id, validated(EnrolmentWrite, data))
     if len(encode(record)) > MAX_BYTES:
         raise ValueError(f"is larger than {MAX_BYTES} bytes; shorten its lists")
     return record

@@ -9,7 +9,7 @@ from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
 from smartgw.cli.errors import CommandError
 from smartgw.cli.installation import CLUSTER_HEADS, clusters_rows, merge
 from smartgw.cli.output import clean, duration
-from smartgw.commands.status import present_problems
+from smartgw.cli.tables import present_problems
 
 MOST = 1000
 """Of one list, as the API gives them at once."""

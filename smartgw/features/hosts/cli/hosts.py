@@ -22,8 +22,8 @@ from smartgw.cli.client import (
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, duration, show
 from smartgw.cli.parser import argument
+from smartgw.cli.tables import hosts_table
 from smartgw.cli.traffic import wrong_requests, wrong_table
-from smartgw.commands.status import hosts_table
 from smartgw_hosts.registry.records import HostState
 
 HELP = "show the hosts, their states and why"

@@ -13,7 +13,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import show
 from smartgw.cli.parser import argument
 from smartgw.cli.suggest import did_you_mean
-from smartgw.commands.status import hosts_table
+from smartgw.cli.tables import hosts_table
 
 if TYPE_CHECKING:
     from smartgw_hosts.registry.event_log import Player, RecordedInput

@@ -6,6 +6,7 @@ from itertools import chain
 from typing import Any, Final
 from urllib.parse import quote
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.cli import names as known
 from smartgw.cli.client import (
     GATEWAY,
@@ -21,7 +22,6 @@ from smartgw.cli.client import (
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, listing, tell
 from smartgw.cli.parser import argument, between, key_id
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 
 HELP = "make API keys for callers of apps; list, change, rotate and revoke them"
 EXAMPLES = f"""\

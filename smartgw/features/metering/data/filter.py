@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_key import identity_key
+from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, counted, quoted_names
 from smartgw.base.fair_share import holder_of
 from smartgw.base.header_names import LINE_NAMES
@@ -58,10 +60,9 @@ from smartgw.features.metering.data.stored_responses import (
 )
 from smartgw.features.metering.data.usage import UsageReader
 from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
-from smartgw.proxy.limits.budgets import Charged, identity_key
+from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.shared_counters import BROKEN
-from smartgw.proxy.limits.span import SECOND
 from smartgw.proxy.plugins.body import too_large
 from smartgw.proxy.upstreams import target_of
 from smartgw.routing.access_policy import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights

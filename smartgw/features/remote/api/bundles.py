@@ -21,7 +21,7 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
 )
-from smartgw.control.api.resources import no_state, sees, unavailable
+from smartgw.control.api.resources import AWAY, REFUSED, no_state, sees, unavailable
 from smartgw.control.api.responses import ApiError, BadBody, unauthorized
 from smartgw.control.api.rights import unknown
 from smartgw.control.feature import GatewayView
@@ -29,7 +29,6 @@ from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.remote.api.gateways import PATH, check_free, signer
 from smartgw.features.remote.authentication import calling_gateway, end_rotation
 from smartgw.features.remote.source import BundleSource
-from smartgw.features.tenants.api.tenants import AWAY, REFUSED
 from smartgw.features.tenants.records import GatewayApart, gateway_key
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import (

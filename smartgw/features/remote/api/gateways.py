@@ -24,11 +24,10 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
 )
-from smartgw.control.api.resources import Records, etag_of, updated_at
+from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
 from smartgw.control.feature import GatewayView
-from smartgw.features.tenants.api.tenants import AWAY, REFUSED
 from smartgw.features.tenants.records import (
     DIGEST_PATTERN,
     MAX_TENANTS,

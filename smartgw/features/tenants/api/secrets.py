@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from smartgw.base.secrets import check_secret_name
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import Secret, check_secret_name, secret_key
 from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, judged
@@ -21,13 +22,10 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
 )
-from smartgw.control.api.resources import Records, etag_of, updated_at
+from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.api.rights import unknown
 from smartgw.control.feature import GatewayView
-from smartgw.features.tenants.api.tenants import AWAY, REFUSED
-from smartgw.features.tenants.records import Secret, secret_key
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record, RecordKind
 

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.sync.nacks import HasFile, missing_plugin
 from smartgw.features.apps.rule_records import RulesHead, rules_key
 from smartgw.features.changes.references import apps_named
@@ -15,7 +16,6 @@ from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
 from smartgw.features.tenants.records import Tenant, tenant_key
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import App, app_key, app_of_key, subject_of

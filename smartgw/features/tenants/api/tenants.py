@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
+from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, judged
-from smartgw.control.api.models import Error
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -19,6 +19,8 @@ from smartgw.control.api.operations import (
     ResponseSpec,
 )
 from smartgw.control.api.resources import (
+    AWAY,
+    REFUSED,
     DurableSource,
     Records,
     etag_of,
@@ -42,16 +44,11 @@ from smartgw.features.tenants.records import (
     tenant_key,
 )
 from smartgw.features.tenants.usage import Ledger
-from smartgw.proxy.auth.api_keys import DEFAULT_TENANT
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record, RecordKind
 from smartgw_hosts.protocol.ids import check_id
 
-AWAY: Final = ResponseSpec(503, "The state is not known, or cannot be changed now.", Error)
-REFUSED: Final = ResponseSpec(
-    409, "It does not fit the state, or others changed it at once.", Error
-)
 _PATH: Final = "/api/v3/tenants/{tenant}"
 
 

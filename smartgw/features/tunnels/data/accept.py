@@ -11,16 +11,17 @@ from smartgw.base.client_ip import ip_of
 from smartgw.base.client_key import caller_of
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import may_have_more
-from smartgw.features.tunnels.admission import NONCE_SECONDS, OpeningNonce
+from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import (
+    NONCE_SECONDS,
     TUNNEL,
     AdmittedTunnel,
     AskedOpening,
     EndedTunnel,
+    OpeningNonce,
     RefusedTunnel,
-    TunnelEnd,
     TunnelPlace,
 )
 from smartgw.transport.downstream.http1_server import Http1Downstream

@@ -1,0 +1,104 @@
+"""Formats the problems and hosts that the API reports, for several commands."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from smartgw.base.telemetry.problem import Severity, same_problems, urgency
+from smartgw.cli import output as layout
+from smartgw.cli.output import clean, duration
+
+
+MAX_ROWS = 60
+MAX_PROBLEMS = 10
+
+
+def present_problems(told: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
+    """Return the problems that several gateways list, each once, the most urgent first."""
+    present = (one for problems in told for one in problems if one["resolved_at"] is None)
+    return sorted((same[0] for same in same_problems(present, _identity)), key=_urgency)
+
+
+def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:
+    subject = problem["subject"]
+    return problem["id"], subject["kind"], subject["name"], problem["message"]
+
+
+def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
+    severity, kind = Severity(problem["severity"]), problem["subject"]["kind"]
+    return urgency(severity, problem.get("requests", 0), kind), problem["since"]
+
+
+def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
+    """Yield the lines about the problems that several gateways list."""
+    ordered = present_problems(told)
+    if not ordered:
+        yield "Nothing is wrong."
+        return
+    columns = layout.width()
+    counts = Counter(problem["id"] for problem in ordered)
+    for problem in ordered[:MAX_PROBLEMS]:
+        message = problem["message"]
+        if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
+            # Most messages do not name their gateway, and would look like duplicates.
+            message = f"{problem['subject']['name']}: {message}"
+        yield from layout.beside(f"{problem['severity']:<9} ", clean(message), columns)
+        since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['seconds'])}."
+        more = f" It has occurred {problem['times']} times." if problem["times"] > 1 else ""
+        effect = f"{since}{more} {clean(problem['effect'])}"
+        lines = (effect, *_next(clean(problem["next"]), columns), f"More: {problem['runbook']}")
+        for text in lines:
+            yield from layout.beside(" " * 10, text, columns)
+    if len(ordered) > MAX_PROBLEMS:
+        yield f"... and {len(ordered) - MAX_PROBLEMS} more (--json shows all)"
+
+
+def _next(text: str, columns: int) -> Sequence[str]:
+    """Return the next step. A command that does not fit behind its text stands alone, to copy."""
+    before, colon, command = text.rpartition(": ")
+    if not colon or len(text) <= columns - 16:
+        return (f"Next: {text}",)
+    return f"Next: {before}:", f"  {command}"
+
+
+def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]:
+    """Yield the lines about the hosts, the first of `total`."""
+    if not hosts:
+        yield "no host has announced itself"
+        return
+    # What needs a look comes first.
+    ordered = sorted(hosts, key=lambda host: (host["state"] == "healthy", host["host_id"]))
+    rows = [("HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON")]
+    for host in ordered[:MAX_ROWS]:
+        # Nobody dials a host with tunnels: its address is that of a gateway.
+        address = "-" if host.get("tunnels") else host["address"].removeprefix("http://")
+        if host.get("pending_address"):
+            address += f" -> {host['pending_address']}"
+        apps = ", ".join(host["apps"][:4]) + (", ..." if len(host["apps"]) > 4 else "")
+        rows.append(
+            (
+                host["host_id"],
+                host["state"],
+                " ".join(duration(host["since_seconds"]).split()[:2]),
+                address,
+                apps or "-",
+                _reason(host),
+            )
+        )
+    yield from layout.table(rows)
+    if total > len(rows) - 1:
+        yield f"... and {total - len(rows) + 1} more (--json shows all)"
+
+
+def _reason(host: Mapping[str, Any]) -> str:
+    refused = [
+        f"{app['app_id']}: {app['reason']}"
+        for app in host.get("refused_apps", [])
+        if app["reason"] != host["reason"]
+    ]
+    more = f" (and {len(refused) - 2} more)" if len(refused) > 2 else ""
+    why, detail = host["reason"], host.get("detail")
+    if detail and detail not in why:
+        why += f" ({detail})"
+    moving = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
+    return "; ".join([why, *moving, *refused[:2]]) + more

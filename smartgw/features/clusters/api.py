@@ -1,0 +1,131 @@
+"""The public API that lists the clusters and names the owner of an app."""
+
+import math
+from collections.abc import Mapping
+from typing import Literal
+
+from aiohttp import web
+from pydantic import Field
+
+from smartgw.control.api import models
+from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
+from smartgw.control.api.fields import Id as Id
+from smartgw.control.api.fields import Model as Model
+from smartgw.control.api.fields import Page as Page
+from smartgw.control.api.fields import PageSize as PageSize
+from smartgw.control.api.fields import Time as Time
+from smartgw.control.api.fields import unix_of as unix_of
+from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.responses import ApiError, parameter
+from smartgw.control.feature import GatewayView
+from smartgw.routing.clusters.view import Mode
+from smartgw_hosts.ownership.clusters import PATH, ClusterList
+from smartgw_hosts.protocol.ids import check_app_id
+
+
+class ListedCluster(Model):
+    """One cluster of the list."""
+
+    id: Id = Field(examples=["eu-1"])
+    gateways: list[str] = Field(
+        examples=[["https://gw-1.eu.example:8443"]],
+        description="Where its gateways are reached by those of other clusters.",
+    )
+    keys: list[str] = Field(
+        examples=[["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"]],
+        description="Its public keys: one, or two during a rotation.",
+    )
+    state: Literal["active", "draining", "gone"] = Field(examples=["active"])
+
+
+class ClusterListing(Model):
+    """The clusters, sorted by id, and their common settings."""
+
+    epoch: str = Field(
+        pattern="^[0-9a-f]{16}$",
+        examples=["ac4a0bb3c8d2bca3"],
+        description="Of the ids that are active or draining; two lists of one epoch have the "
+        "same owners.",
+    )
+    affinity: bool = Field(examples=[True], description="Requests go to the owner.")
+    failover: bool = Field(examples=[True], description="Other clusters stand in.")
+    clusters: list[ListedCluster]
+
+
+class OwnerOf(Model):
+    """The app whose owner is requested."""
+
+    app: str = Field(min_length=1, max_length=256, description="The app's id.", examples=["shop"])
+
+
+class Owner(Model):
+    """The owner of an app. It is null if it is unknown: then each cluster serves the app itself."""
+
+    app_id: str = Field(examples=["shop"])
+    owner: str | None = Field(examples=["eu-1"])
+    epoch: str | None = Field(examples=["ac4a0bb3c8d2bca3"])
+    mode: Literal["none", "fresh", "grace", "unknown"] = Field(examples=["fresh"])
+
+
+CLUSTERS = Operation(
+    "discover_clusters",
+    "GET",
+    PATH,
+    "Clusters",
+    "The list of clusters that is in force, and how old it is, in Age.",
+    "discovery",
+    Access.OPEN,
+    (
+        ResponseSpec(200, "The list.", ClusterListing),
+        ResponseSpec(404, "This gateway has no directory of clusters.", models.Error),
+        ResponseSpec(503, "No list is in force: owners are unknown.", models.Error),
+    ),
+)
+OWNER = Operation(
+    "discover_owner",
+    "GET",
+    "/api/v3/discovery/owner",
+    "The owner of an app",
+    "The cluster that answers for an app when it can; any other passes requests on to it.",
+    "discovery",
+    Access.OPEN,
+    (ResponseSpec(200, "The owner, null when it is unknown.", Owner),),
+    query=OwnerOf,
+)
+
+
+class ClustersApi:
+    """The operations are in `bounds`."""
+
+    def __init__(self, gateway: GatewayView) -> None:
+        self._gateway = gateway
+        self._made: tuple[ClusterList, bytes] | None = None
+        self.bounds: tuple[Bound, ...] = ((CLUSTERS, self._clusters), (OWNER, self._owner))
+
+    async def _clusters(self, call: Call) -> web.Response:
+        directory = self._gateway.directory
+        if directory is None or directory.view.mode is Mode.NONE:
+            message = "this gateway has no directory of clusters; it serves one alone"
+            raise ApiError(404, "no_directory", message)
+        clusters, age = directory.view.clusters, directory.confirmed_ago
+        if clusters is None or age is None:
+            message = "no list of clusters is in force, so owners are unknown; ask again"
+            raise ApiError(503, "directory_unknown", message, fields={"Retry-After": "5"})
+        if self._made is None or self._made[0] is not clusters:
+            self._made = clusters, clusters.text() + b"\n"
+        fields: Mapping[str, str] = {"Age": str(math.ceil(age))}
+        return web.Response(body=self._made[1], content_type="application/json", headers=fields)
+
+    async def _owner(self, call: Call) -> Reply:
+        query: OwnerOf = call.query
+        app_id = parameter(check_app_id, query.app, "app")
+        directory = self._gateway.directory
+        view = None if directory is None else directory.view
+        return Reply(
+            Owner(
+                app_id=app_id,
+                owner=None if view is None else view.owner(app_id),
+                epoch=None if view is None else view.epoch,
+                mode="none" if view is None else view.mode.value,
+            )
+        )
