@@ -314,7 +314,9 @@ class _Connection:
             binding = None
             if self._external is not None:
                 binding = messages.ExternalAccountBinding.from_data(
-                    *(self._key.public_key(), self._external.key_id, self._external.hmac_key),
+                    self._key.public_key(),
+                    self._external.key_id,
+                    self._external.hmac_key,
                     directory,
                 )
             wanted = messages.NewRegistration.from_data(
@@ -330,7 +332,8 @@ class _Connection:
                 )
                 self._network.account = found
             signs_as = directory.meta.caa_identities or ()
-            self._client, self.facts = authority, AuthorityFacts(tuple(signs_as), found.uri)
+            self._client = authority
+            self.facts = AuthorityFacts(tuple(signs_as), found.uri)
         return self._client
 
     def _challenges(

@@ -63,7 +63,8 @@ class CaaLook:
             self.name = alias
             return CaaVerdict.UNCLEAR if self._aliases > MAX_ALIASES else None
         # From the name that was asked for, not from the one that its alias leads to.
-        self._above, self._aliases = self._above.partition(".")[2], 0
+        self._above = self._above.partition(".")[2]
+        self._aliases = 0
         self.name = self._above
         return None if self.name else CaaVerdict.ALLOWED
 

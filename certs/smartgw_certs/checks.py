@@ -24,7 +24,10 @@ _CURVES = ("secp256r1", "secp384r1")
 _MAX_CHAIN = 10
 """Certificates of a file that are looked at; authorities send two or three."""
 _UNREADABLE = (
-    *(ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension),
+    ValueError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
 """What `cryptography` raises, often not before a part of a certificate is looked at."""

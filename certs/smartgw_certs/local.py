@@ -42,7 +42,7 @@ class LocalAuthority:
         key = ec.generate_private_key(ec.SECP256R1())
         identifier = root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         certificate = (
-            _builder(key, x509.Name([]), root.subject, now, SITE_TERM)
+            _builder(key, subject=x509.Name([]), issuer=root.subject, now=now, term=SITE_TERM)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(
                 # Critical, for there is no subject beside it.
@@ -79,13 +79,18 @@ def new_authority(name: str, domain: str, now: float) -> LocalAuthority:
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usage = dict.fromkeys(
         (
-            *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment"),
-            *("key_agreement", "encipher_only", "decipher_only"),
+            "digital_signature",
+            "content_commitment",
+            "key_encipherment",
+            "data_encipherment",
+            "key_agreement",
+            "encipher_only",
+            "decipher_only",
         ),
         False,
     )
     certificate = (
-        _builder(key, subject, subject, now, _ROOT_TERM)
+        _builder(key, subject, issuer=subject, now=now, term=_ROOT_TERM)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.KeyUsage(key_cert_sign=True, crl_sign=True, **usage), critical=True)
         .add_extension(x509.NameConstraints([x509.DNSName(domain)], None), critical=True)

@@ -278,7 +278,11 @@ def _said(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer
     rcode, has_zone = dns.rcode.to_text(message.rcode()), bool(message.flags & dns.flags.AA)
     ds = next((r for r in message.answer if r.name == name and r.rdtype == dns.rdatatype.DS), None)
     return DnsAnswer(
-        *(rcode, tuple(texts), target, tuple(addresses), has_zone),
+        rcode,
+        texts=tuple(texts),
+        target=target,
+        addresses=tuple(addresses),
+        authoritative=has_zone,
         caa=tuple(caa),
         serial=serial_in(message),
         ds=tuple(rdata.to_digestable() for rdata in ds or ()),

@@ -49,7 +49,9 @@ def message_json(qname: bytes, rdtype: int, message: dns.message.Message) -> dic
     """Return an answer of a resolver."""
     flags = message.flags
     shown = _head(
-        *(qname, rdtype, int(message.rcode())),
+        qname,
+        rdtype,
+        int(message.rcode()),
         aa=False,
         tc=bool(flags & dns.flags.TC),
         ra=True,

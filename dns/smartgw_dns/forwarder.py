@@ -41,7 +41,8 @@ class Forwarder:
         self._resolver.nameservers = [
             dns.nameserver.Do53Nameserver(host, port) for host, port in resolvers
         ]
-        self._resolver.timeout, self._resolver.lifetime = _ONE_SECONDS, SECONDS
+        self._resolver.timeout = _ONE_SECONDS
+        self._resolver.lifetime = SECONDS
         self._resolver.use_edns(0, 0, _PAYLOAD)
 
     async def resolve(self, catalog: Catalog, qname: bytes, rdtype: int) -> dns.message.Message:
@@ -101,12 +102,14 @@ def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     except (dns.exception.DNSException, ValueError):
         return None
     made.set_rcode(answer.rcode())
-    made.answer, made.authority = answer.answer, answer.authority
+    made.answer = answer.answer
+    made.authority = answer.authority
     try:
         return made.to_wire(max_size=65_535)
     except dns.exception.TooBig:
         # It had just room without the OPT of whoever asked.
-        made.answer, made.authority = [], []
+        made.answer = []
+        made.authority = []
         made.flags |= dns.flags.TC
         return made.to_wire()
 

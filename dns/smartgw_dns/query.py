@@ -130,12 +130,12 @@ def plain(packet: bytes) -> Query | None:
     elif additional != b"\0\0" or rest != size:
         return None
     return Query(
-        packet[:2],
-        packet[2] << 8 & _RD,
-        packet[HEADER:at],
-        packet[at] << 8 | packet[at + 1],
-        packet[at + 2] << 8 | packet[at + 3],
-        edns,
+        ident=packet[:2],
+        flags=packet[2] << 8 & _RD,
+        qname=packet[HEADER:at],
+        qtype=packet[at] << 8 | packet[at + 1],
+        qclass=packet[at + 2] << 8 | packet[at + 3],
+        edns=edns,
     )
 
 
@@ -176,7 +176,15 @@ def other(packet: bytes) -> Query | None:
     error = NOTIMP if sent & _OPCODE else NOERROR
     counts = _COUNTS.unpack_from(packet, 4)
     if len(packet) > _MOST_OCTETS or sum(counts) > _MOST_RECORDS:
-        return Query(packet[:2], flags, b"", 0, 0, None, error or FORMERR)
+        return Query(
+            ident=packet[:2],
+            flags=flags,
+            qname=b"",
+            qtype=0,
+            qclass=0,
+            edns=None,
+            error=error or FORMERR,
+        )
     found = _Found()
     try:
         _read(packet, counts, found)
@@ -200,7 +208,18 @@ def other(packet: bytes) -> Query | None:
     ):
         error, tsig = FORMERR, b""
     signed = found.signature if error == NOTAUTH else None
-    return Query(packet[:2], flags, qname, qtype, qclass, edns, error, tsig, signed, found.serial)
+    return Query(
+        ident=packet[:2],
+        flags=flags,
+        qname=qname,
+        qtype=qtype,
+        qclass=qclass,
+        edns=edns,
+        error=error,
+        tsig=tsig,
+        signature=signed,
+        serial=found.serial,
+    )
 
 
 class _Fault(Exception):

@@ -155,7 +155,8 @@ class Responder:
         self._gaps = GapProofs()
         self._seen: set[int] = set()
         self.odd = self.unread = 0
-        self._slice, self._spent = 0, 0.0
+        self._slice = 0
+        self._spent = 0.0
 
     @property
     def catalog(self) -> Catalog:
@@ -178,7 +179,7 @@ class Responder:
         if known is None:
             known = self._by_family(packet)
             if known is None:
-                return self._datagram(packet, address, None)
+                return self._datagram(packet, address, verdict=None)
             self._keep(asked, known)
         body, account = known
         verdict = self.rates.judge(address, account, self._wall())
@@ -323,7 +324,14 @@ class Responder:
         if (gap := written.gap) is not None and not int.from_bytes(head[:2]) & _TC:
             counted = head[:6] + (written.counts[1] + gap.records).to_bytes(2) + head[8:]
             body, opt = written.body, rest[len(written.body) :]
-            splice = _Splice(gap, rank(parent(key)), counted, body, opt, most - len(whole))
+            splice = _Splice(
+                gap,
+                above=rank(parent(key)),
+                head=counted,
+                body=body,
+                opt=opt,
+                room=most - len(whole),
+            )
         self._families[asked] = _Family(
             head, rest, written.account, zone.entries, self._catalog.zones, splice
         )
@@ -347,7 +355,8 @@ class Responder:
         """
         now = int(self._wall() / _SLICE)
         if now != self._slice:
-            self._slice, self._spent = now, 0.0
+            self._slice = now
+            self._spent = 0.0
         if self.is_secondary(address):
             return tcp or self._spent < _MOST_SPENT + _FOR_SECONDARIES
         return self._spent < _MOST_SPENT

@@ -32,7 +32,8 @@ class ChallengeWatch:
         """Record the time of the last signed challenge. Return whether it ends a warning."""
         if at == self._since:
             return False
-        self._since, self._allowed = at, NEXT_SECONDS
+        self._since = at
+        self._allowed = NEXT_SECONDS
         ended, self._warned = self._warned, False
         return ended
 

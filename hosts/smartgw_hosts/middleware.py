@@ -77,10 +77,10 @@ class SmartgwASGI:
             query = b"?" + scope["query_string"] if scope.get("query_string") else b""
             status, answer = _answer(
                 self._responder,
-                scope["method"].encode("latin-1"),
-                PATH + query,
-                scope["headers"],
-                body,
+                method=scope["method"].encode("latin-1"),
+                raw_target=PATH + query,
+                fields=scope["headers"],
+                body=body,
             )
         await _asgi_answer(send, status, answer)
 
@@ -187,7 +187,13 @@ async def _aiohttp_answer(
                 body += piece
     except TimeoutError:
         return _LATE
-    return _answer(responder, request.method.encode("latin-1"), PATH, request.raw_headers, body)
+    return _answer(
+        responder,
+        method=request.method.encode("latin-1"),
+        raw_target=PATH,
+        fields=request.raw_headers,
+        body=body,
+    )
 
 
 def _responder(source: HostAgent | ChallengeResponder) -> ChallengeResponder:

@@ -205,7 +205,8 @@ class CachingResolver:
         known = owner.names.pop(name, None) or _Name(answer, now)
         if set(answer) != set(known.answer):
             known.failed.clear()
-        known.answer, known.looked_up = answer, now
+        known.answer = answer
+        known.looked_up = now
         owner.names[name] = known
         if len(owner.names) > self._names_per_owner:
             del owner.names[next(iter(owner.names))]

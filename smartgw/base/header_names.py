@@ -26,8 +26,15 @@ LIMITS: Final = (b"x-ratelimit-", b"ratelimit")
 
 _CONTROL = frozenset(
     (
-        *(b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade", b"expect"),
-        *(b"te", b"trailer", b"x-request-id"),
+        b"host",
+        b"content-length",
+        b"transfer-encoding",
+        b"connection",
+        b"upgrade",
+        b"expect",
+        b"te",
+        b"trailer",
+        b"x-request-id",
     )
 )
 _FORWARDING = frozenset(

@@ -4,7 +4,6 @@ from smartgw.base.settings.load import Settings
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
 
-
 SEED, _FRESH_SEED = "identity.seed", "identity.new"
 
 

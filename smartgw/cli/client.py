@@ -191,7 +191,11 @@ def ask(
     if endpoint.relay_to and _RELAYED.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
     answer, proven = _ask(endpoint, method, path, body, fields or {})
-    return answer if proven is None else _ask(proven, method, path, body, fields or {})[0]
+    return (
+        answer
+        if proven is None
+        else _ask(endpoint=proven, method=method, path=path, body=body, fields=fields or {})[0]
+    )
 
 
 def _ask(

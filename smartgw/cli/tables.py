@@ -8,7 +8,6 @@ from smartgw.base.telemetry.problem import Severity, same_problems, urgency
 from smartgw.cli import output as layout
 from smartgw.cli.output import clean, duration
 
-
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 

@@ -63,7 +63,14 @@ def run(args: argparse.Namespace) -> int:
         try:
             ca = None if args.authority_ca is None else args.authority_ca.absolute()
             ports = args.http_port, args.https_port
-            files = plan_site(folder, str(args.to), ports, args.authority, ca, contact=args.email)
+            files = plan_site(
+                folder,
+                to=str(args.to),
+                ports=ports,
+                authority=args.authority,
+                authority_ca=ca,
+                contact=args.email,
+            )
             files.write()
             for name, command in files.commands().items():
                 log = folder / f"{name}.log"
@@ -75,7 +82,9 @@ def run(args: argparse.Namespace) -> int:
             gateway = ApiEndpoint(files.internal)
             wait_for(
                 lambda: _registered(gateway, args.names, signals),
-                *(children, _START_SECONDS, "the gateway's answer"),
+                children,
+                _START_SECONDS,
+                "the gateway's answer",
             )
             _watch(_Site(files, args, gateway), children, signals, as_json=args.json)
         except Interrupted:
@@ -140,12 +149,20 @@ def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) ->
     path = f"/api/v3/apps/{APP}"
     wanted: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": LIMIT}
     try:
-        answer = ask(gateway, "PUT", path, wanted, {"If-None-Match": "*"})
+        answer = ask(
+            endpoint=gateway, method="PUT", path=path, body=wanted, fields={"If-None-Match": "*"}
+        )
         if answer.status == 412:
             # Kept in a folder: what else was decided about it stays.
             answer = ask(gateway, "GET", path)
             wanted = {name: done(answer)[name] for name in MEMBERS} | wanted
-            answer = ask(gateway, "PUT", path, wanted, {"If-Match": str(answer.etag)})
+            answer = ask(
+                endpoint=gateway,
+                method="PUT",
+                path=path,
+                body=wanted,
+                fields={"If-Match": str(answer.etag)},
+            )
     except Unreachable:
         return False
     if answer.status == 503:
@@ -158,7 +175,9 @@ class _Site:
     """Finds out why the app is not served yet."""
 
     def __init__(self, files: SiteFiles, args: argparse.Namespace, gateway: ApiEndpoint) -> None:
-        self._gateway, self._to, self._names = gateway, args.to, args.names
+        self._gateway = gateway
+        self._to = args.to
+        self._names = args.names
         self._roots = files.folder / "root.pem"
         port = "" if files.https_port == 443 else f":{files.https_port}"
         self.urls = [f"https://{name}{port}/" for name in args.names]

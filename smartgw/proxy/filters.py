@@ -133,7 +133,8 @@ class Filters:
             if sent is not None and address.cluster and not is_reserved(request.target):
                 return Reason.FORWARD_REFUSED  # whose it is we do not know: not the gateway's own
         else:
-            exchange.mark, exchange.client = mark, mark.client
+            exchange.mark = mark
+            exchange.client = mark.client
             exchange.forwarding = address.marked_forwarding(request, mark)
             deployment = noted.get(headers.DEPLOYMENT)
             if deployment is not None:

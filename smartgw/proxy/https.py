@@ -40,7 +40,8 @@ class HttpsRules:
         for order in orders:
             names.update(map(str.encode, order.names))
             answers |= {_ACME + token.encode(): said for token, said in order.answers.items()}
-        self._answers, self._ordering = answers, frozenset(names)
+        self._answers = answers
+        self._ordering = frozenset(names)
 
     def prove(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Answer an ACME challenge of a pending order; the response body is in `detail`.

@@ -77,7 +77,13 @@ def pick(
         sound = [host for host in hosts if not candidate(host).suspect]
         if sound and len(sound) < count:
             weights = (candidate(host).weight for host in sound)
-            return pick(sound, candidate, draw, app_id, tuple(accumulate(weights)))
+            return pick(
+                hosts=sound,
+                candidate=candidate,
+                draw=draw,
+                app_id=app_id,
+                shares=tuple(accumulate(weights)),
+            )
     if one.failures or other.failures:
         one_fails, other_fails = fails(one, app_id), fails(other, app_id)
         if one_fails != other_fails:

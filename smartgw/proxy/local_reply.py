@@ -27,9 +27,16 @@ _SENT_WORDS = {Sent.NONE: b"none", Sent.PARTIAL: b"partial", Sent.FULL: b"full"}
 """The values of `x-smartgw-request-sent` (contract 5.5)."""
 _EXPLAINED = frozenset(
     (
-        *(Reason.NO_UPSTREAM, Reason.HTTPS_REQUIRED, Reason.BODY_TOO_LARGE),
-        *(Reason.UNKNOWN_OPERATION, Reason.BAD_CALL, Reason.COMPRESSED_CALL),
-        *(Reason.AUTH_UNAVAILABLE, Reason.PLUGIN_FAILED, Reason.NOT_READY, Reason.NOT_ALLOWED),
+        Reason.NO_UPSTREAM,
+        Reason.HTTPS_REQUIRED,
+        Reason.BODY_TOO_LARGE,
+        Reason.UNKNOWN_OPERATION,
+        Reason.BAD_CALL,
+        Reason.COMPRESSED_CALL,
+        Reason.AUTH_UNAVAILABLE,
+        Reason.PLUGIN_FAILED,
+        Reason.NOT_READY,
+        Reason.NOT_ALLOWED,
         Reason.PLUGIN_HEAD_TOO_LARGE,
         Reason.RESPONSE_NOT_FOUND,
         Reason.MODEL_NOT_FOUND,
@@ -92,7 +99,9 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         lines.append(b"X-Smartgw-Request-Sent: " + _SENT_WORDS[exchange.sent])
     if reason is Reason.FORWARD_REFUSED and exchange.course is None:
         # It is we who refuse: the gateway that sent it is told, though no mark of it counts.
-        lines += filter(None, [forward_status.line(reason, answer.status, b"none", None)])
+        lines += filter(
+            None, [forward_status.line(reason, answer.status, b"none", other_epoch=None)]
+        )
     if grpc_errors.media_type(request) is not None:
         lines += grpc_errors.status_lines(reason, answer, detail)
     policy = DEFAULT_POLICY if vhost is None else vhost.policy
@@ -186,5 +195,6 @@ class Date:
         """Return the line for the current second."""
         second = int(time.time())
         if second != self._second:
-            self._second, self._line = second, b"Date: " + formatdate(second, usegmt=True).encode()
+            self._second = second
+            self._line = b"Date: " + formatdate(second, usegmt=True).encode()
         return self._line

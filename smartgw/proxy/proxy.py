@@ -321,7 +321,7 @@ class Proxy(ExchangeHandler):
         if head.status >= 400 and lacks_http2(exchange, head):
             # It stays the app's own status: any client can cause it, so it is no failure.
             lines = grpc_errors.rejected_over_http1(head.status)
-            self._send_own(exchange, head.status, lines, b"", False, grpc=True)
+            self._send_own(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
         if exchange.call is not None:
             self._calls.sanitize(exchange, exchange.call, head)
@@ -422,7 +422,7 @@ class Proxy(ExchangeHandler):
     def reply_body(self, exchange: Exchange, payload: bytes) -> None:
         call = exchange.call
         if call is not None and call.refusal is not None:
-            self._hold_refusal(exchange, call, payload, False)
+            self._hold_refusal(exchange, call, payload, done=False)
             return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
@@ -449,7 +449,7 @@ class Proxy(ExchangeHandler):
     ) -> None:
         """End the response. Only clients that accept trailers get them (RFC 9110 6.5.1)."""
         if exchange.call is not None and exchange.call.refusal is not None:
-            self._hold_refusal(exchange, exchange.call, b"", True)
+            self._hold_refusal(exchange, exchange.call, b"", done=True)
             return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
@@ -556,7 +556,7 @@ class Proxy(ExchangeHandler):
             told = self.answer_probe(exchange)
             if told is not None:
                 lines = [*_PROBE_LINES, b"Content-Length: %d" % len(told)]
-                self._send_own(exchange, 200, lines, told, False)
+                self._send_own(exchange, status=200, lines=lines, body=told, close=False)
                 return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._name_limit(exchange, reason) or detail

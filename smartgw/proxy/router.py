@@ -485,7 +485,8 @@ class Router:
             exchange.link = None
             pool.done(exchange)
         if exchange.sent is not _NONE:
-            exchange.pending, exchange.pending_size = exchange.kept, exchange.received
+            exchange.pending = exchange.kept
+            exchange.pending_size = exchange.received
             exchange.sent = _NONE
 
     def _pass_over(self, exchange: Exchange, pool: ConnectionPool, reason: Reason) -> None:
@@ -560,7 +561,7 @@ class Router:
                 self.failed(exchange, Reason.UPSTREAM_RESET)
         elif exchange.tried is None:
             exchange.tried = set()
-            self._send_again(exchange, None, Reason.UPSTREAM_RESET)
+            self._send_again(exchange, passed=None, why=Reason.UPSTREAM_RESET)
         else:
             self._send_again(exchange, pool, Reason.UPSTREAM_RESET)
 
@@ -1171,7 +1172,13 @@ def _cooldown_key(exchange: Exchange, *, remote: bool) -> CooldownKey:
     assert exchange.vhost is not None
     deployed = _deployed(exchange)
     if deployed is None:
-        return CooldownKey(exchange.vhost.app_id, "", exchange.app_id, remote, exchange.caller)
+        return CooldownKey(
+            exchange.vhost.app_id,
+            model="",
+            deployment_id=exchange.app_id,
+            remote=remote,
+            caller=exchange.caller,
+        )
     return CooldownKey(
         exchange.vhost.app_id, deployed.model, deployed.deployment_id, remote, exchange.caller
     )

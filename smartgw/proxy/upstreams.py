@@ -135,7 +135,8 @@ def next_deployment(routed: Routed | None) -> bool:
     if routed is None or routed.deployed is None or not routed.deployed.others:
         return False
     others = routed.deployed.others
-    routed.deployed, routed.left = others[0], [HOSTS]
+    routed.deployed = others[0]
+    routed.left = [HOSTS]
     routed.deployed.others = others[1:]
     return True
 

@@ -178,11 +178,18 @@ def read_terms(members: Mapping[str, object]) -> AppTerms | None:
     if catalogue is not None and llm is None:
         raise ValueError('catalogue: needs the protocol "llm"')
     terms = AppTerms(
-        *(anyone, keys, sessions, issuers, exposure == "internal", protocol),
-        None if budget is None else read_budget(budget, None if llm is None else LLM_BUDGETS),
-        None if most is None else _whole("max_body", most, BODIES),
-        llm,
-        catalogue,
+        anyone,
+        keys,
+        sessions,
+        issuers,
+        internal=exposure == "internal",
+        protocol=protocol,
+        budget=None
+        if budget is None
+        else read_budget(budget, None if llm is None else LLM_BUDGETS),
+        max_body=None if most is None else _whole("max_body", most, BODIES),
+        llm=llm,
+        catalogue=catalogue,
         public=exposure == "public",
     )
     return None if terms == OPEN else terms
@@ -296,12 +303,12 @@ def read_llm(value: object) -> LlmTerms:
         if not method.isascii() or not method.isupper() or path[:1] != "/" or not path.isascii():
             raise ValueError('llm: each of paths must be as "POST /v1/audio/speech"')
     return LlmTerms(
-        _whole("llm", members.get("output", 4_096), CAPS),
-        str(cap),
-        rate,
-        read_weights(members.get("weights", {})),
-        None if model is None else _text("llm", model),
-        tuple(sorted((named, _whole("llm", units, UNITS)) for named, units in paths.items())),
+        output=_whole("llm", members.get("output", 4_096), CAPS),
+        cap=str(cap),
+        bytes_per_token=rate,
+        weights=read_weights(members.get("weights", {})),
+        model=None if model is None else _text("llm", model),
+        paths=tuple(sorted((named, _whole("llm", units, UNITS)) for named, units in paths.items())),
         prices=read_prices(members.get("prices", {})),
     )
 

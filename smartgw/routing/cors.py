@@ -11,11 +11,22 @@ MAX_AGE: Final = 600
 """Seconds for which browsers cache a preflight; fixed (contract 3.9)."""
 
 EXPOSED: Final = (
-    *(b"X-RateLimit-Limit", b"X-RateLimit-Remaining", b"X-RateLimit-Reset"),
-    *(b"RateLimit-Policy", b"RateLimit", b"Retry-After", b"X-Failover-Cluster"),
-    *(b"X-Smartgw-Request-Sent", b"X-Request-Id", b"Proxy-Status", b"X-Smartgw-Output-Cap"),
-    *(b"X-RateLimit-Identity-Remaining", b"X-RateLimit-Identity-Quota-Remaining"),
-    *(b"X-RateLimit-Limit-Tokens", b"X-RateLimit-Remaining-Tokens", b"X-RateLimit-Reset-Tokens"),
+    b"X-RateLimit-Limit",
+    b"X-RateLimit-Remaining",
+    b"X-RateLimit-Reset",
+    b"RateLimit-Policy",
+    b"RateLimit",
+    b"Retry-After",
+    b"X-Failover-Cluster",
+    b"X-Smartgw-Request-Sent",
+    b"X-Request-Id",
+    b"Proxy-Status",
+    b"X-Smartgw-Output-Cap",
+    b"X-RateLimit-Identity-Remaining",
+    b"X-RateLimit-Identity-Quota-Remaining",
+    b"X-RateLimit-Limit-Tokens",
+    b"X-RateLimit-Remaining-Tokens",
+    b"X-RateLimit-Reset-Tokens",
 )
 """The gateway's response fields that scripts may read."""
 

@@ -198,7 +198,13 @@ def _deployment(form: RulesForm) -> Deployment:
     settings = form.form("llm")
     llm = {name: value for name in settings if (value := settings.value(name)) is not None}
     form.end()
-    return Deployment(str(deployment_id), str(app_id), weight, priority, llm)
+    return Deployment(
+        deployment_id=str(deployment_id),
+        app_id=str(app_id),
+        weight=weight,
+        priority=priority,
+        llm=llm,
+    )
 
 
 def _fallback_on(form: RulesForm, models: Container[str]) -> dict[str, tuple[int, ...]]:

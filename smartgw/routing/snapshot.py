@@ -113,8 +113,14 @@ class VirtualHost:
             else:
                 hosts, drained = _some(self.hosts, upstream), _some(self.drained, upstream)
             found = VirtualHost(
-                *(self.app_id, hosts, shares_of(hosts), self.policy, drained, self.name),
-                *(self.tenant, upstream),
+                self.app_id,
+                hosts,
+                shares_of(hosts),
+                self.policy,
+                drained,
+                self.name,
+                self.tenant,
+                upstream,
             )
             if len(parts) >= _MAX_PARTS:
                 parts.clear()
@@ -156,8 +162,8 @@ def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple
             HostEntry(
                 str(url),
                 f"{url} {suffix}",
-                None,
-                1,
+                key=None,
+                weight=1,
                 url=url,
                 urls=urls,
                 networks=networks,

@@ -185,7 +185,8 @@ class RoutingTable:
         """Set the apps that exist without an announcement, and whether the table is complete."""
         apps = frozenset(apps)
         self._fill(apps ^ self._declared)
-        self._declared, self._complete = apps, complete
+        self._declared = apps
+        self._complete = complete
         return self.step()
 
     def entry(self, host_id: str) -> HostEntry | None:
@@ -201,7 +202,10 @@ class RoutingTable:
             entry = None
             if host.routed or host.drained:
                 entry = HostEntry(
-                    *(host.host_id, host.address, host.key, host.weight),
+                    host.host_id,
+                    host.address,
+                    host.key,
+                    host.weight,
                     drained=not host.routed,
                     http2=host.http2,
                     version=host.version.encode(),
@@ -246,9 +250,9 @@ class RoutingTable:
             self._draft = _Draft(self.snapshot)
         for app_id in gone:
             if (domain := domain_of(app_id)) is not None:
-                self._map(self._draft, domain, None)
+                self._map(self._draft, domain, app_id=None)
             else:
-                self._register(self._draft, app_id, None)
+                self._register(self._draft, app_id, update=None)
         for update in updates:
             if isinstance(update, DomainUpdate):
                 self._map(self._draft, update.domain, update.app_id)
@@ -293,7 +297,7 @@ class RoutingTable:
             for hostname in () if before is None else before.hostnames:
                 draft.hostnames.drop(hostname)
         for app_id in gone:
-            self._build(draft, app_id, None)
+            self._build(draft, app_id, registered=None)
             free = default_label(app_id) is not None and not self._reserved.has_label(app_id)
             if free and draft.labels.get(app_id.encode()) is None:
                 # If hosts announce it, it is served like any app that is not registered.
@@ -479,15 +483,15 @@ class RoutingTable:
         apps = draft.apps.done()
         internal = draft.internal.done()
         return Snapshot(
-            draft.labels.done(),
-            draft.hostnames.done(),
-            apps,
-            before.bases,
-            before.own,
-            self._complete and (before.complete or not self.filling),
-            draft.tenants.done(),
-            internal,
-            self._changing.copy(),
+            labels=draft.labels.done(),
+            hostnames=draft.hostnames.done(),
+            apps=apps,
+            bases=before.bases,
+            own=before.own,
+            complete=self._complete and (before.complete or not self.filling),
+            tenants=draft.tenants.done(),
+            internal=internal,
+            changing=self._changing.copy(),
             multi_tenant=self._is_multi_tenant(len(apps) + len(internal)),
             parents=before.parents,
         )
@@ -568,5 +572,11 @@ def _same(one: HostEntry, other: HostEntry) -> bool:
 
 def _facts(host: HostEntry) -> tuple[object, ...]:
     return (
-        *(host.address, host.key, host.weight, host.drained, host.http2, host.version, host.region),
+        host.address,
+        host.key,
+        host.weight,
+        host.drained,
+        host.http2,
+        host.version,
+        host.region,
     )

@@ -442,13 +442,27 @@ class Desired:
         if rules and app.belongs_to != DEFAULT_TENANT:
             granted = _networks_in(self.record(tenant_key(tenant)))
             policy = replace(policy, networks=tuple(map(ip_network, granted)))
-        return AppUpdate(app_id, served, exact, policy, rules, tenant, secrets)
+        return AppUpdate(
+            app_id,
+            label=served,
+            hostnames=exact,
+            policy=policy,
+            rules=rules,
+            tenant=tenant,
+            secrets=secrets,
+        )
 
     def _implicit(self, app_id: str) -> AppUpdate | None:
         """Return the update that closes a deployed app without a record, or None."""
         if app_id not in self.deployed:
             return None
-        return AppUpdate(app_id, None, (), _catalog_only_policy(App(app_id)), implicit=True)
+        return AppUpdate(
+            app_id,
+            label=None,
+            hostnames=(),
+            policy=_catalog_only_policy(App(app_id)),
+            implicit=True,
+        )
 
     def _unreadable(self, app_id: str) -> AppUpdate | None:
         """Return the update of an app whose record cannot be read, or None without a record.
@@ -482,7 +496,7 @@ class Desired:
             if isinstance(stored, Stored) and isinstance(stored.record, DomainClaim)
         ]
         return StateDifference(
-            frozenset(
+            apps=frozenset(
                 (
                     *(app.app_id for app in self.all_of(App)),
                     *self.deployed,
@@ -491,8 +505,8 @@ class Desired:
                     *((PLATFORM,) if self.records.get(rules_key(PLATFORM)) is not None else ()),
                 )
             ),
-            True,
-            frozenset(
+            enrolments=True,
+            zones=frozenset(
                 origin
                 for origin in (
                     *(head.origin for head in self.all_of(ZoneHead)),
@@ -500,8 +514,8 @@ class Desired:
                 )
                 if origin is not None
             ),
-            frozenset(key for key, _ in domains),
-            frozenset(key.key_id for key in self.all_of(ApiKey)),
+            domains=frozenset(key for key, _ in domains),
+            keys=frozenset(key.key_id for key in self.all_of(ApiKey)),
             probers=frozenset(prober_key(p.cluster, p.gateway) for p in self.all_of(DomainProber)),
             rollouts=bool(self.rollouts),
             drains=bool(self.drains()),
@@ -541,7 +555,8 @@ class Draft:
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
         self._listed = base.listed.edit()
         self._deployed = base.deployed.edit()
-        self._total, self._newer = base.total, base.newer
+        self._total = base.total
+        self._newer = base.newer
         self._unreadable: set[str] | frozenset[str] = base.unreadable
         self._contested = base.contested
         self._apps: set[str] = set()
@@ -557,7 +572,8 @@ class Draft:
         self._wildcards: set[str] = set()
         self._moved: set[str] = set()
         self._written: dict[int, list[str]] = {}
-        self.revision, self.lift = base.revision, base.lift
+        self.revision = base.revision
+        self.lift = base.lift
 
     def take(
         self, entry: KeyValueEntry, sweep: FullSync | None = None, *, swept: bool = False
@@ -609,14 +625,14 @@ class Draft:
         Do not use the draft after that.
         """
         desired = Desired(
-            self._records.done(),
-            self._claims.done(),
-            revision,
-            bucket,
-            self._total,
-            frozenset(self._unreadable),
-            self._newer,
-            self._contested,
+            records=self._records.done(),
+            claims=self._claims.done(),
+            revision=revision,
+            bucket=bucket,
+            total=self._total,
+            unreadable=frozenset(self._unreadable),
+            newer=self._newer,
+            contested=self._contested,
             lift=self.lift,
             rollouts=self._rollouts,
             listed=self._listed.done(),
@@ -635,8 +651,11 @@ class Draft:
         if self._wildcards or self._moved:
             self._apps.update(self._below_changed_wildcards(desired))
         return desired, StateDifference(
-            *(frozenset(self._apps), self._enrolments, frozenset(self._zones)),
-            *(frozenset(self._domains), frozenset(self._keys)),
+            apps=frozenset(self._apps),
+            enrolments=self._enrolments,
+            zones=frozenset(self._zones),
+            domains=frozenset(self._domains),
+            keys=frozenset(self._keys),
             probers=frozenset(self._probers),
             written=self._written,
             rollouts=self._rollouts is not self._base.rollouts,

@@ -209,12 +209,12 @@ def bucket_of(members: Mapping[str, Any]) -> Bucket:
     try:
         config, state = members["config"], members["state"]
         return Bucket(
-            str(members["created"]),
-            int(state["last_seq"]),
-            int(config["num_replicas"]),
-            bool(config.get("allow_msg_ttl", False)),
-            _written_at(str(config["name"]), config.get("mirror")),
-            bool(config.get("allow_atomic") or config.get("mirror")),
+            identity=str(members["created"]),
+            revision=int(state["last_seq"]),
+            replicas=int(config["num_replicas"]),
+            forgets=bool(config.get("allow_msg_ttl", False)),
+            writes=_written_at(str(config["name"]), config.get("mirror")),
+            atomic=bool(config.get("allow_atomic") or config.get("mirror")),
         )
     except (KeyError, TypeError, ValueError):
         raise JetStreamError(0, "not the description of a bucket") from None
@@ -308,7 +308,13 @@ def place(reply: str) -> DeliveryMetadata:
     if len(tokens) != 9 or tokens[:2] != ["$JS", "ACK"]:
         raise ValueError("not delivered by a consumer")
     revision, count, nanoseconds, pending = map(int, tokens[5:9])
-    return DeliveryMetadata(tokens[3], count, revision, nanoseconds / _SECOND, pending)
+    return DeliveryMetadata(
+        consumer=tokens[3],
+        count=count,
+        revision=revision,
+        time=nanoseconds / _SECOND,
+        pending=pending,
+    )
 
 
 def entry(

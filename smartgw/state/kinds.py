@@ -236,8 +236,16 @@ class App:
         if self.terms is not None and self.terms.llm is not None:
             head, gap = head or LLM_HEAD, gap or LLM_GAP
         return AppPolicy(
-            *(self.state, origins, self.own_cors, self.limit, head, gap),
-            *(self.sticky, self.plain_http, None, self.terms),
+            self.state,
+            origins,
+            self.own_cors,
+            self.limit,
+            head,
+            gap,
+            self.sticky,
+            self.plain_http,
+            rules=None,
+            terms=self.terms,
         )
 
 
@@ -283,19 +291,19 @@ def register(
     """
     return App(
         app_id,
-        None if label is None else canonical_label(label),
-        tuple(sorted(set(map(canonical_hostname, hostnames)))),
-        AppState(state),
-        tuple(sorted(set(map(canonical_origin, origins)))),
-        own_cors,
-        limit,
-        tuple(sorted((labels or {}).items())),
-        head,
-        gap,
-        read_sticky(sticky),
-        plain_http,
-        tenant,
-        terms,
+        label=None if label is None else canonical_label(label),
+        hostnames=tuple(sorted(set(map(canonical_hostname, hostnames)))),
+        state=AppState(state),
+        origins=tuple(sorted(set(map(canonical_origin, origins)))),
+        own_cors=own_cors,
+        limit=limit,
+        labels=tuple(sorted((labels or {}).items())),
+        head=head,
+        gap=gap,
+        sticky=read_sticky(sticky),
+        plain_http=plain_http,
+        tenant=tenant,
+        terms=terms,
     )
 
 
@@ -553,20 +561,20 @@ def _app(members: Mapping[str, object]) -> App:
     if not all(map(is_origin, origins)) or not _ascending(origins):
         raise ValueError("origins: must be serialised origins, sorted")
     return App(
-        check_app_id(members["app_id"]),
-        label,
-        hostnames,
-        state,
-        origins,
-        own_cors,
-        limit,
-        _labels(members["labels"]),
-        deadlines["head"],
-        deadlines["gap"],
-        _sticky(sticky),
-        plain_http,
-        None if tenant is None else check_id("tenant", tenant),
-        read_terms(members),
+        app_id=check_app_id(members["app_id"]),
+        label=label,
+        hostnames=hostnames,
+        state=state,
+        origins=origins,
+        own_cors=own_cors,
+        limit=limit,
+        labels=_labels(members["labels"]),
+        head=deadlines["head"],
+        gap=deadlines["gap"],
+        sticky=_sticky(sticky),
+        plain_http=plain_http,
+        tenant=None if tenant is None else check_id("tenant", tenant),
+        terms=read_terms(members),
     )
 
 
@@ -583,11 +591,11 @@ def _enrolment(members: Mapping[str, object]) -> Enrolment:
     if expires is not None and type(expires) not in (int, float):
         raise ValueError("expires: must be Unix seconds, or null")
     return Enrolment(
-        check_id("host id", members["host_id"]),
-        PublicKey.parse(str(key)),
-        check_id("cluster", members["cluster"]),
-        check_patterns(tuple(map(check_app_id, _texts(members, "apps", MAX_PATTERNS)))),
-        None if expires is None else float(cast("float", expires)),
+        host_id=check_id("host id", members["host_id"]),
+        key=PublicKey.parse(str(key)),
+        cluster=check_id("cluster", members["cluster"]),
+        apps=check_patterns(tuple(map(check_app_id, _texts(members, "apps", MAX_PATTERNS)))),
+        expires=None if expires is None else float(cast("float", expires)),
     )
 
 

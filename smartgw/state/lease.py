@@ -24,7 +24,9 @@ class LeaderLease:
     """The lease as the gateway `holder` sees it. `bucket` is that of the shared state."""
 
     def __init__(self, requests: BusRequests, bucket: str, replicas: int, holder: str) -> None:
-        self._requests, self._replicas, self._holder = requests, replicas, holder.encode()
+        self._requests = requests
+        self._replicas = replicas
+        self._holder = holder.encode()
         self._bucket = BucketKind.LEASES.bucket(bucket)
         self._there = False
         self._revision = 0
@@ -42,7 +44,8 @@ class LeaderLease:
             now = time.monotonic()
             if now >= self._asked_at + (RENEW_SECONDS if self._revision else _ASK_SECONDS):
                 try:
-                    self._revision, self._asked_at = await self._write(), now
+                    self._revision = await self._write()
+                    self._asked_at = now
                 except (BusAway, JetStreamError) as error:
                     self._there = False
                     why = f"rollouts need the bucket {self._bucket}, and the right to write it"

@@ -173,7 +173,8 @@ class SharedState(FollowedState):
             on_loaded=on_loaded,
             on_absent=None if settings.state.required else self._absent,
         )
-        self._on_change, self._on_loaded = on_change, on_loaded
+        self._on_change = on_change
+        self._on_loaded = on_loaded
         self._without = False
         self._untrusting = settings.trust.mode == "enrolment" and settings.trust.file is None
         self._restored: Decisions | None = None

@@ -66,7 +66,12 @@ class RecordBucket:
         self._sweep: FullSync | None = None
         self._requests = BusRequests(bus, f"{inbox}.r")
         self._follower = BucketFollower(
-            *(bus, self._requests, f"{inbox}.p", name, replicas, self),
+            bus,
+            self._requests,
+            inbox=f"{inbox}.p",
+            bucket=name,
+            replicas=replicas,
+            taker=self,
             reconcile=reconcile,
             kind=BucketKind.CERTS,
         )
@@ -237,7 +242,8 @@ class RecordBucket:
                 raise self._unwritten(error) from None
             # Revisions of another bucket may be lower.
             self._revision = sweep.floor
-        self._sweep, self._before = sweep, before
+        self._sweep = sweep
+        self._before = before
 
     def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
         sweep = self._sweep
@@ -288,7 +294,9 @@ class RecordBucket:
                 self.records.end(keep=True)
         except sqlite3.Error as error:
             raise self._unwritten(error) from None
-        self._identity, self._sweep, self._untidy = sweep.bucket, None, True
+        self._identity = sweep.bucket
+        self._sweep = None
+        self._untidy = True
         self.unkept = ""
         if kept:
             _log.warning(
@@ -305,7 +313,7 @@ class RecordBucket:
         if own is not None and must_survive(own, time.time()):
             self.records.put(replace(own, revision=0))
             return True
-        self.records.put(KeyValueEntry(key, None, 0, 0.0))
+        self.records.put(KeyValueEntry(key, value=None, revision=0, time=0.0))
         return False
 
     def abandon(self) -> None:

@@ -114,13 +114,19 @@ class Store:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
         self._bus = bus
-        self._name, self._replicas = bucket, replicas
+        self._name = bucket
+        self._replicas = replicas
         self.requests = BusRequests(bus, f"{inbox}.r")
         self._read = asyncio.Event()
         self._on_loaded = on_loaded
         self._view = StateCache(on_change, self._loaded, lambda: self._follower.behind)
         self._follower = BucketFollower(
-            *(bus, self.requests, f"{inbox}.p", bucket, replicas, self._view),
+            bus,
+            self.requests,
+            inbox=f"{inbox}.p",
+            bucket=bucket,
+            replicas=replicas,
+            taker=self._view,
             reconcile=reconcile,
             on_absent=on_absent,
         )
@@ -320,7 +326,9 @@ class Store:
                 )
                 if creates and not disowned and self._inventories.at(self.desired).manager_of(key):
                     disowned = True
-                    await self._commit(lambda now: self._disown(now, {key: record}), _Way(), False)
+                    await self._commit(
+                        lambda now: self._disown(now, {key: record}), _Way(), dry_run=False
+                    )
                     continue
                 if await self._keep_internal({key: record}):
                     continue
@@ -372,7 +380,10 @@ class Store:
             else:
                 headers = jetstream.delete_headers(bucket, history, of_key=found.revision)
             try:
-                self._credit(key, await self._send(key, b"", headers, {key: None}, way))
+                self._credit(
+                    key,
+                    await self._send(key, value=b"", headers=headers, change={key: None}, way=way),
+                )
             except JetStreamError as refused:
                 await self._catch_up(refused)
             else:
@@ -419,7 +430,7 @@ class Store:
         if not plan(self._view.current() or self.desired):
             return False
         with without_authorship():
-            await self._commit(plan, _Way(), False)
+            await self._commit(plan, _Way(), dry_run=False)
         return True
 
     def _disown(self, desired: Desired, change: StateChange) -> StateChange:
@@ -432,7 +443,9 @@ class Store:
     async def _ask_for_turn(self) -> int:
         """Ask all other writers to wait. Return the revision of that request."""
         headers = jetstream.put_headers(jetstream.DELETION)
-        return await self._send(TURN, b"", headers, {TURN: None}, _Way())
+        return await self._send(
+            key=TURN, value=b"", headers=headers, change={TURN: None}, way=_Way()
+        )
 
     async def _give_way(self, mine: int = 0) -> None:
         """Wait for the end of another writer's turn, but not for the next one's."""

@@ -61,15 +61,18 @@ class StateCache:
         self.loaded = False
         self.news = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(("changes", "healed"), 0)
-        self._on_change, self._on_loaded = on_change, on_loaded
+        self._on_change = on_change
+        self._on_loaded = on_loaded
         self._behind = behind
         self._log = RateLimitedLogger(30.0, _log)
         self._draft: Draft | None = None
         self._sweep: FullSync | None = None
-        self._bucket, self._revision = "", 0
+        self._bucket = ""
+        self._revision = 0
         self._told = 0
         self._partial = False
-        self._turn, self._turn_ends = 0, 0.0
+        self._turn = 0
+        self._turn_ends = 0.0
         self._since = 0.0
         self._settling = memory.Settling()
         self._flushing: asyncio.TimerHandle | None = None
@@ -79,7 +82,8 @@ class StateCache:
     def restore(self, desired: Desired) -> None:
         """Apply a state from disk."""
         self.desired = desired
-        self._bucket, self._revision = desired.bucket, desired.revision
+        self._bucket = desired.bucket
+        self._revision = desired.revision
         self._told = desired.revision
 
     def lift(self, lift: int) -> None:
@@ -146,7 +150,9 @@ class StateCache:
         self._flush()
         self._sweep = sweep
         if sweep.replace:
-            self._draft, self._revision, self._told = Draft(self.desired), 0, 0
+            self._draft = Draft(self.desired)
+            self._revision = 0
+            self._told = 0
 
     def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
         if self._draft is None:
@@ -159,7 +165,8 @@ class StateCache:
             if entry.commit:
                 self._turn = 0
             elif entry.key == TURN and not self.turn:
-                self._turn, self._turn_ends = entry.revision, time.monotonic() + TURN_SECONDS
+                self._turn = entry.revision
+                self._turn_ends = time.monotonic() + TURN_SECONDS
         gone = entry.value is None and self._draft.stored(entry.key) is None
         if not self._draft.take(entry, self._sweep, swept=swept):
             return
@@ -198,7 +205,8 @@ class StateCache:
     def abandon(self) -> None:
         if self.replaced:
             self._draft = None
-            self._bucket, self._revision = self.desired.bucket, self.desired.revision
+            self._bucket = self.desired.bucket
+            self._revision = self.desired.revision
             self._told = self._revision
         self._sweep = None
 
@@ -240,7 +248,9 @@ class StateCache:
         if (self._partial or self._told < self._revision) and self._behind():
             self._flush_in(GATHER)
             return
-        draft, self._draft, self._partial = self._draft, None, False
+        draft = self._draft
+        self._draft = None
+        self._partial = False
         memory.let_go(draft.replaced)
         before = self.desired
         self.desired, difference = draft.done(self._revision, self._bucket)

@@ -93,7 +93,9 @@ class BucketConsumer:
         self.held: list[KeyValueEntry] = []
         self.moved = asyncio.Event()
         self.heard_at = time.monotonic()
-        self._bus, self._bucket, self._inbox = bus, bucket, inbox
+        self._bus = bus
+        self._bucket = bucket
+        self._inbox = inbox
         self._asked = 0
 
     def pull(self) -> None:
@@ -101,7 +103,9 @@ class BucketConsumer:
         if self._asked > self.window // 2:
             return
         more = self.window - self._asked
-        subject, question = jetstream.pull(self._bucket, self.name, more, PULL_SECONDS, BEAT)
+        subject, question = jetstream.pull(
+            self._bucket, self.name, count=more, expires=PULL_SECONDS, beat=BEAT
+        )
         if self._bus.publish(subject, question, reply=f"{self._inbox}.{self.name}"):
             self._asked += more
 
@@ -124,7 +128,8 @@ class BucketConsumer:
         self.heard_at = time.monotonic()
         if where.count != self.count + 1:
             raise Gap(f"{where.count - self.count - 1} messages did not arrive")
-        self.count, self.pending = where.count, where.pending
+        self.count = where.count
+        self.pending = where.pending
         self._asked -= 1
         if not self.pause:
             self.pull()
@@ -189,8 +194,12 @@ class BucketFollower:
         self._raw = raw
         self._saw_restore = False
         self.needs_restore = False
-        self._bus, self._requests, self._taker = bus, requests, taker
-        self._name, self._replicas, self._reconcile = bucket, replicas, reconcile
+        self._bus = bus
+        self._requests = requests
+        self._taker = taker
+        self._name = bucket
+        self._replicas = replicas
+        self._reconcile = reconcile
         self._inbox = f"{inbox}.{secrets.token_hex(8)}"
         self._tail: BucketConsumer | None = None
         self._sweep: BucketConsumer | None = None
@@ -377,9 +386,12 @@ class BucketFollower:
             reader = self._sweep = await self._open(None)
             reader.pause, reader.window = (0.0, FIRST_WINDOW) if replace else (GENTLY, WINDOW)
             await self._until(self._drain(reader))
-            reader.pause, reader.window = 0.0, WINDOW
+            reader.pause = 0.0
+            reader.window = WINDOW
             reader.pull()
-            before, self._tail, self._sweep = self._tail, reader, None
+            before = self._tail
+            self._tail = reader
+            self._sweep = None
             self._close(before)
             await self._taker.end(sweep)
         except BaseException:
@@ -473,7 +485,9 @@ class BucketFollower:
         """
         name = f"gw-{secrets.token_hex(8)}"
         start = None if after is None else after + 1
-        reader = BucketConsumer(self._bus, self._name, name, self._inbox, after or 0)
+        reader = BucketConsumer(
+            self._bus, bucket=self._name, name=name, inbox=self._inbox, seen=after or 0
+        )
         created = await self._ask(*jetstream.consumer_question(self._name, name, start))
         pending = created.get("num_pending")
         reader.pending = pending if type(pending) is int else 0
@@ -497,7 +511,11 @@ class BucketFollower:
             if reader is None:
                 return  # of a consumer that was given up
             entry = jetstream.entry(
-                self._name, delivery.subject, delivery.payload, delivery.headers, where
+                bucket=self._name,
+                name=delivery.subject,
+                payload=delivery.payload,
+                headers=delivery.headers,
+                where=where,
             )
             if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
                 # The message is not counted, so the consumer also rejects all that follow it.

@@ -35,9 +35,26 @@ class ClientAddress:
     """
 
     __slots__ = (
-        *("_authority", "_client", "_forwarded", "_lines", "_scheme", "_stranger", "_verifier"),
-        *("certificate", "cluster", "covered", "hsts", "link", "peer", "scheme", "trusted"),
-        *("edge", "inside", "server_name", "vouched", "_version"),
+        "_authority",
+        "_client",
+        "_forwarded",
+        "_lines",
+        "_scheme",
+        "_stranger",
+        "_verifier",
+        "_version",
+        "certificate",
+        "cluster",
+        "covered",
+        "edge",
+        "hsts",
+        "inside",
+        "link",
+        "peer",
+        "scheme",
+        "server_name",
+        "trusted",
+        "vouched",
     )
 
     def __init__(
@@ -111,8 +128,10 @@ class ClientAddress:
         """Return the field lines about a client. Often they are those of the last request."""
         same = client == self._client and scheme == self._scheme and version == self._version
         if not same or authority != self._authority:
-            self._client, self._scheme = client, scheme
-            self._authority, self._version = authority, version
+            self._client = client
+            self._scheme = scheme
+            self._authority = authority
+            self._version = version
             self._lines = self._forwarded.lines(client, scheme, authority, version)
         return self._lines
 

@@ -679,7 +679,8 @@ class Exchange:
     def keep(self, payload: bytes) -> None:
         """Keep a copy of sent body bytes for a retry, while the whole body is small enough."""
         if self.received > PENDING_LIMIT:
-            self.whole, self.kept = False, None
+            self.whole = False
+            self.kept = None
         elif self.kept is None:
             self.kept = [payload]
         else:
@@ -689,9 +690,15 @@ class Exchange:
 def no_request() -> RequestHead:
     """Return a placeholder for a request head that could not be parsed."""
     head = RequestHead()
-    head.method, head.target, head.authority = b"", b"", b""
-    head.lines, head.marked, head.noted = [], [], {}
-    head.length, head.version, head.upgrade = 0, HTTP_11, ()
+    head.method = b""
+    head.target = b""
+    head.authority = b""
+    head.lines = []
+    head.marked = []
+    head.noted = {}
+    head.length = 0
+    head.version = HTTP_11
+    head.upgrade = ()
     head.keep_alive = head.expect = False
     head.nominated = frozenset()
     return head

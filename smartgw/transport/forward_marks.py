@@ -68,7 +68,9 @@ class ForwardVerifier:
         if request.method != b"POST" or request.length or not request.keep_alive:
             return None
         nonce = os.urandom(NONCE_BYTES)
-        answer = peer_hello.accept(asked, ring, nonce, self._now_ms(), kept)
+        answer = peer_hello.accept(
+            value=asked, ring=ring, link_nonce=nonce, now_ms=self._now_ms(), kept=kept
+        )
         if isinstance(answer, TokenFault):
             self._counters.links_refused[answer] += 1
             return None
@@ -87,14 +89,14 @@ class ForwardVerifier:
             found = TokenFault.SEVERAL
         else:
             found = verify(
-                sent,
-                self.ring,
-                request.method,
-                request.authority,
-                request.target,
-                link.nonce,
-                link.counter,
-                self._now_ms(),
+                value=sent,
+                keys=self.ring,
+                method=request.method,
+                authority=request.authority,
+                target=request.target,
+                nonce=link.nonce,
+                last_counter=link.counter,
+                now_ms=self._now_ms(),
             )
         if isinstance(found, TokenFault):
             self._counters.marks_refused[found] += 1

@@ -84,11 +84,32 @@ _MARKED = (b"set-cookie", b"vary")
 # stand before the body, where everyone on the way looks.
 _NEVER_TRAILERS = frozenset(
     (
-        *(b"via", b"trailer", b"content-type", b"content-encoding", b"content-range"),
-        *(b"authorization", b"www-authenticate", b"cookie", b"range", b"max-forwards"),
-        *(b"if-match", b"if-none-match", b"if-modified-since", b"if-unmodified-since", b"if-range"),
-        *(b"cache-control", b"pragma", b"age", b"date", b"expires", b"vary", b"warning"),
-        *(b"location", b"retry-after", b"strict-transport-security", b"content-security-policy"),
+        b"via",
+        b"trailer",
+        b"content-type",
+        b"content-encoding",
+        b"content-range",
+        b"authorization",
+        b"www-authenticate",
+        b"cookie",
+        b"range",
+        b"max-forwards",
+        b"if-match",
+        b"if-none-match",
+        b"if-modified-since",
+        b"if-unmodified-since",
+        b"if-range",
+        b"cache-control",
+        b"pragma",
+        b"age",
+        b"date",
+        b"expires",
+        b"vary",
+        b"warning",
+        b"location",
+        b"retry-after",
+        b"strict-transport-security",
+        b"content-security-policy",
     )
 )
 

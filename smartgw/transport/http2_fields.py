@@ -93,7 +93,9 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
         raise MessageRefused(400, "Host differs from :authority, or both are missing")
     request = None
     if known is not None and done and protocol is None:
-        request = parse_repeated(method, target, authority, text, names, bounds)
+        request = parse_repeated(
+            method, target, host=authority, fields=text, names=names, bounds=bounds
+        )
     if request is None:
         if method != method.upper():
             raise MessageRefused(
@@ -157,7 +159,7 @@ def request_fields(
 ) -> OutgoingFields:
     """Return the field section of a request to a host."""
     lines = [line for line in request.lines if not _is_host(line)] + forwarding
-    add_framing(lines, request, None)
+    add_framing(lines, request, upgrade=None)
     return [
         (b":method", request.method),
         (b":scheme", scheme),

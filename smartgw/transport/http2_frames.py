@@ -59,7 +59,8 @@ class ReceivedFrames:
         self._begun = b""
         self._left = _PREFACE
         # The preface is not whole without a frame either.
-        self._kind, self._flags = _HEADERS, 0
+        self._kind = _HEADERS
+        self._flags = 0
         self._last = self._forgotten = 0
         self._open: dict[int, None] = {}
 
@@ -92,13 +93,15 @@ class ReceivedFrames:
             if kind <= _RST_STREAM:
                 self._check(kind, flags, stream)
             place += _FRAME_HEAD + (word >> 8)
-        self._kind, self._flags = kind, flags
+        self._kind = kind
+        self._flags = flags
         self.requests = requests if requests > FIRST_REQUESTS else FIRST_REQUESTS
         self.incomplete = (kind in (_HEADERS, _CONTINUATION) and not flags & _END_HEADERS) or (
             place > size and kind != _DATA
         )
         if place + _FRAME_HEAD <= size:
-            self._begun, self._left = b"", 0
+            self._begun = b""
+            self._left = 0
             return place - before
         self._begun = data[place:]
         self._left = place - size if place > size else 0

@@ -25,7 +25,14 @@ class LimitPolicy:
     """
 
     __slots__ = (
-        *("described", "limit", "limit_line", "name", "named", "refills", "remaining", "reset"),
+        "described",
+        "limit",
+        "limit_line",
+        "name",
+        "named",
+        "refills",
+        "remaining",
+        "reset",
         "seconds",
     )
 

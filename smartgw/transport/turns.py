@@ -117,7 +117,8 @@ class TurnQueue:
             if self._was_slow:
                 self._slice += self._clock() - begun
             if self._slice >= _SLICE:
-                self._slice, self._resting = 0.0, True
+                self._slice = 0.0
+                self._resting = True
                 self._loop.call_later(_REST, self._wake)
             self._schedule()
 

@@ -60,7 +60,9 @@ class RelayEnd(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
         # The ends are a cycle, and these two may hold all unsent data of an HTTP/2 connection.
-        on_lost, self._on_lost, self.transport = self._on_lost, None, _CLOSED
+        on_lost = self._on_lost
+        self._on_lost = None
+        self.transport = _CLOSED
         if on_lost is not None:
             on_lost()
         self.relay.close()
@@ -181,7 +183,8 @@ class Relay(UpgradedConnection):
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
         self.up = WebSocketUp(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
-        self.down.other, self.up.other = self.up, self.down
+        self.down.other = self.up
+        self.up.other = self.down
         self.deadline = loop.time() + idle
 
     @property

@@ -100,7 +100,9 @@ class Signer(asyncio.Protocol):
             named = {name.lower(): value for name, value in fields}
             stop = end + 4 + int(named.get(b"content-length", b"0"))
             if CHAT_PATH.encode() in line:
-                self._prompt, come, self._buffer = stop, len(self._buffer), b""
+                self._prompt = stop
+                come = len(self._buffer)
+                self._buffer = b""
                 self._skip_prompt(come)
                 return
             if len(self._buffer) < stop:

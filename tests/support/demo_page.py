@@ -14,7 +14,10 @@ class DemoHost(Server):
 
     def __init__(self, cluster: Cluster, host_id: str, app: str, gateway: Gateway) -> None:
         super().__init__()
-        self.cluster, self.host_id, self.app, self.gateway = cluster, host_id, app, gateway
+        self.cluster = cluster
+        self.host_id = host_id
+        self.app = app
+        self.gateway = gateway
         self.key = seed_file(self.folder / "host.seed", host_id)
 
     def command(self) -> list[str]:

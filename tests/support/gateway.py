@@ -162,10 +162,16 @@ class Host:
         responds: bool = True,
         narrow: bool = False,
     ) -> None:
-        self.cluster, self.host_id, self.apps, self.weight = cluster, host_id, tuple(apps), weight
-        self.identity, self.http2 = identity or identity_of(host_id), http2
-        self.version, self.region = version, region
-        self.boot, self.sequence = int(time.time() * 1000), 0
+        self.cluster = cluster
+        self.host_id = host_id
+        self.apps = tuple(apps)
+        self.weight = weight
+        self.identity = identity or identity_of(host_id)
+        self.http2 = http2
+        self.version = version
+        self.region = region
+        self.boot = int(time.time() * 1000)
+        self.sequence = 0
         self.upstream = Upstream(script, narrow=narrow)
         self.address = self.upstream.address
         self.responder = (responder or Host.honest)(self)
@@ -406,7 +412,10 @@ class Sidecar(Server):
         http2: bool = False,
     ) -> None:
         super().__init__()
-        self.cluster, self.host_id, self.apps, self.to_port = cluster, host_id, apps, to_port
+        self.cluster = cluster
+        self.host_id = host_id
+        self.apps = apps
+        self.to_port = to_port
         self.how = ["--http2"] if http2 else ["--raw"] if raw else []
         self.key = seed_file(self.folder / "host.seed", host_id)
 

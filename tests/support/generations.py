@@ -32,11 +32,9 @@ class Successor(Gateway):
 
     def __init__(self, before: Gateway) -> None:
         super().__init__(before.cluster)
-        self.port, self.internal_port, self.config = (
-            before.port,
-            before.internal_port,
-            before.config,
-        )
+        self.port = before.port
+        self.internal_port = before.internal_port
+        self.config = before.config
 
     def ready(self) -> bool:
         return "took over" in self.log() and super().ready()

@@ -63,11 +63,9 @@ class Http2Client:
         window: int = 65_535,
         reads: bool = True,
     ) -> None:
-        self.scheme, self.hostname, self.reads = (
-            "http" if port is None else "https",
-            hostname,
-            reads,
-        )
+        self.scheme = "http" if port is None else "https"
+        self.hostname = hostname
+        self.reads = reads
         if port is None:
             self.connection: Downstream = gateway.downstream()
         else:
@@ -186,4 +184,5 @@ class Http2Client:
                 self.streams[event.stream_id].ended = True
             case h2.events.StreamReset():
                 stream = self.streams[event.stream_id]
-                stream.reset, stream.ended = int(event.error_code), True
+                stream.reset = int(event.error_code)
+                stream.ended = True

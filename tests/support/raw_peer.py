@@ -114,7 +114,8 @@ class Forwarder:
         receiver_key: Identity | None = None,
         tls: bool = False,
     ) -> None:
-        self.sender, self.receiver = sender, receiver
+        self.sender = sender
+        self.receiver = receiver
         theirs = receiver_key or cluster_key(receiver)
         mine = key or cluster_key(sender)
         self.ring = Keyring(sender, (mine,), {receiver: (theirs.public_key,)})
@@ -159,7 +160,8 @@ class Forwarder:
         assert answer.status == 200, answer
         link = finish(answer.body, self.ring, self.receiver, ASKED)
         assert isinstance(link, Handshake), link
-        self.link, self._born = link, time.monotonic()
+        self.link = link
+        self._born = time.monotonic()
         return self
 
     def mark(self, app_id: str, **changes: Any) -> ForwardToken:

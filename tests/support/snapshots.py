@@ -8,7 +8,12 @@ HOST = KnownHost(
     "h1",
     1_700_000_000_000,
     Description(
-        *("http://10.0.0.1:8001", ("shop", "blög"), identity_of("h1").public_key, 100, "eu", "1.0"),
+        "http://10.0.0.1:8001",
+        ("shop", "blög"),
+        identity_of("h1").public_key,
+        100,
+        "eu",
+        "1.0",
         http2=True,
     ),
 )

@@ -34,7 +34,8 @@ class Platform:
     """A gateway with the bucket, a key for bundles and one for secrets."""
 
     def __init__(self, cluster: Cluster, **changes: Any) -> None:
-        self.cluster, self.folder = cluster, cluster.nats.folder
+        self.cluster = cluster
+        self.folder = cluster.nats.folder
         self.vault = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
         self.settings = issuing.settings(self.folder) | {
             "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
@@ -127,7 +128,8 @@ class FileSource(ThreadingHTTPServer):
     def verdict(self, data: bytes) -> str | None:
         """Offer a file to a gateway that is not live. Return why it refuses it, or None."""
         self._offers += 1
-        self.report, self.offer = {}, (data, self._offers)
+        self.report = {}
+        self.offer = (data, self._offers)
         found: list[str | None] = []
 
         def answered() -> object:

@@ -24,7 +24,8 @@ class Records:
         self, sock: socket.socket, context: ssl.SSLContext, name: str | None = None
     ) -> None:
         self.plain = sock
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, name is None, name)
         self._hellos = [b"", b""]
         self._sealed = 0

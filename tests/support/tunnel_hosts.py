@@ -71,7 +71,8 @@ class DiallingHost(Server):
         before: Sequence[str] = (),
     ) -> None:
         super().__init__()
-        self.cluster, self.host_id = cluster, host_id
+        self.cluster = cluster
+        self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
         key = seed_file(self.folder / "host.seed", host_id)
         self._command = [
@@ -106,11 +107,13 @@ class TunnelledHost:
         **options: Any,
     ) -> None:
         """`options`: further ones of the agent."""
-        self.app, self.host_id = app, host_id
+        self.app = app
+        self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
         self.upstream = Upstream(script)
         self.faults: list[object] = []
-        self._urls, self._options = urls, options
+        self._urls = urls
+        self._options = options
         self._started = threading.Event()
         self._over = asyncio.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))

@@ -66,7 +66,9 @@ class Connection:
     """One accepted connection in the hands of a script."""
 
     def __init__(self, upstream: Upstream, sock: socket.socket, number: int) -> None:
-        self.upstream, self.socket, self.number = upstream, sock, number
+        self.upstream = upstream
+        self.socket = sock
+        self.number = number
         self.buffer = bytearray()
 
     def more(self) -> None:

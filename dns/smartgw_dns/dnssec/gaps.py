@@ -32,7 +32,8 @@ class GapProofs:
         proof = b"".join(nsec.records(owner) + zone.signatures(owner, nsec).records(owner))
         self._bytes += len(proof)
         if self._bytes > _MOST_BYTES:
-            self._kept, self._bytes = {}, len(proof)
+            self._kept = {}
+            self._bytes = len(proof)
         self._kept.setdefault(zone, {})[zone.order.floor(rank(key))] = proof
         return proof
 

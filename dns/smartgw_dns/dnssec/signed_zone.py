@@ -135,8 +135,16 @@ def sign(
         signer = ZoneSigner(zone.origin, private, validity)
     signer.limit(3 * zone.records + 100)
     return SignedZone(
-        *(keyed.origin, keyed.entries, keyed.apex, keyed.negative, keyed.serial, keyed.records),
-        *(keyed.leading, signing, signer, order),
+        keyed.origin,
+        keyed.entries,
+        keyed.apex,
+        keyed.negative,
+        keyed.serial,
+        keyed.records,
+        keyed.leading,
+        signing,
+        signer,
+        order,
     )
 
 

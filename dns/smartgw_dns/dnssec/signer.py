@@ -75,7 +75,8 @@ class ZoneSigner:
     ) -> None:
         from dns.dnssecalgs.ecdsa import PrivateECDSAP256SHA256
 
-        self.dnskeys, self.validity = tuple(keys), validity
+        self.dnskeys = tuple(keys)
+        self.validity = validity
         self._origin = origin
         self._keys = [PrivateECDSAP256SHA256.from_pem(pem) for pem in keys.values()]
         for dnskey, key in zip(keys, self._keys, strict=True):

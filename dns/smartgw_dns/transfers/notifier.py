@@ -86,11 +86,14 @@ class Notifier:
         zone_of: Callable[[bytes], Zone | None],
         turn: asyncio.Lock,
     ) -> None:
-        self.secondary, self.address = secondary, address
+        self.secondary = secondary
+        self.address = address
         self.copies: dict[bytes, ZoneCopy] = {}
         self.behind: dict[bytes, float] = {}
         self.sent = 0
-        self._source, self._zone_of, self._turn = source, zone_of, turn
+        self._source = source
+        self._zone_of = zone_of
+        self._turn = turn
         # A change does not wait for the looks at thousands of other zones.
         self._urgent: dict[bytes, None] = {}
         self._due: dict[bytes, None] = {}
@@ -111,7 +114,8 @@ class Notifier:
                 copy.timer.cancel()
         elif copy is None or copy.wanted != zone.serial:
             copy = self.copies.setdefault(origin, ZoneCopy(zone.serial))
-            copy.wanted, copy.pause = zone.serial, FIRST_PAUSE
+            copy.wanted = zone.serial
+            copy.pause = FIRST_PAUSE
             self.behind.setdefault(origin, time.monotonic())
             if first:
                 self._urgent[origin] = None
@@ -143,7 +147,8 @@ class Notifier:
             if copy.planned <= at:
                 return
             copy.timer.cancel()
-        copy.timer, copy.planned = loop.call_at(at, due), at
+        copy.timer = loop.call_at(at, due)
+        copy.planned = at
 
     async def _work(self) -> None:
         while True:
@@ -172,7 +177,8 @@ class Notifier:
         ahead = serial is not None and is_higher(serial, zone.serial)
         if serial is not None and not ahead:
             if not is_higher(copy.wanted, serial):
-                copy.fault, copy.pause = "", FIRST_PAUSE
+                copy.fault = ""
+                copy.pause = FIRST_PAUSE
                 self.behind.pop(origin, None)
                 self._plan(origin, copy, RECHECK)
                 return

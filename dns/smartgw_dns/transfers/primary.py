@@ -60,7 +60,8 @@ class Primary:
         self.last: dict[bytes, dict[Secondary, LastTransfer]] = {}
         self.refusals: dict[Secondary, str] = {}
         self.addresses = frozenset(host for one in secondaries for host, _ in one.addresses)
-        self._responder, self._wall = responder, wall
+        self._responder = responder
+        self._wall = wall
         self._secondaries = {wire_of(one.key.name).lower(): one for one in secondaries}
         self._catalogs = {one: empty_catalog(one.catalog) for one in secondaries if one.catalog}
         self._versions: dict[bytes, deque[Zone]] = {}

@@ -39,7 +39,8 @@ class TsigExchange:
     _asked: Any
 
     def __init__(self, packet: bytes, found: QuerySignature, key: dns.tsig.Key, now: int) -> None:
-        self._key, self._owner = key, found.key_name
+        self._key = key
+        self._owner = found.key_name
         self._mac = self._algorithm = b""
         self.error = dns.rcode.NOERROR
         try:
@@ -73,7 +74,8 @@ class TsigExchange:
             rdata = rdata.replace(error=self.error, mac=b"", other=b"")
         else:
             rdata, _ = _library.sign(message, self._key, rdata, now, self._asked.mac)
-            self._mac, self._algorithm = _sized(rdata.mac), rdata.algorithm.to_wire()
+            self._mac = _sized(rdata.mac)
+            self._algorithm = rdata.algorithm.to_wire()
         return bytes(rdata.to_wire())
 
     def _later(self, message: bytes, now: int) -> bytes:

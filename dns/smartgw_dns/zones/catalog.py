@@ -155,18 +155,20 @@ class _Made:
 
     def done(self) -> Answer:
         if self.made_aliases and self._records() > MOST_BELOW_DNAME:
-            self.rcode, self.glue = NOERROR, 0
+            self.rcode = NOERROR
+            self.glue = 0
             self.answer = self.answer[: self.made_aliases]
-            self.authority, self.additional = [], []
+            self.authority = []
+            self.additional = []
         # AA speaks of the first owner in the answer, RFC 1035 4.1.1: ours where a CNAME led away.
         return Answer(
             self.rcode,
-            bool(self.answer) or not self.referral,
-            tuple(self.answer),
-            tuple(self.authority),
-            tuple(self.additional),
-            self.glue,
-            tuple(self.steps),
+            authoritative=bool(self.answer) or not self.referral,
+            answer=tuple(self.answer),
+            authority=tuple(self.authority),
+            additional=tuple(self.additional),
+            glue=self.glue,
+            steps=tuple(self.steps),
         )
 
     def _records(self) -> int:

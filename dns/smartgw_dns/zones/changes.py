@@ -115,7 +115,7 @@ def compare(
             if _essence(one) == _essence(two):
                 continue
             if rdtype in set_here:
-                own.append(Difference(name, rdtype, one, two, None, key))
+                own.append(Difference(name, rdtype, before=one, after=two, effect=None, by=key))
             else:
                 others.append(Difference(name, rdtype, one, two, *_effect(key, *places)))
     complete = complete and len(names) <= MOST_NAMES
@@ -280,13 +280,13 @@ def compare_whole(catalog: Catalog, before: Zone | None, after: Zone | None) -> 
     origin = zone.origin
     old = catalog.changed([before]) if before else catalog.changed([], [origin])
     new = catalog.changed([after]) if after else catalog.changed([], [origin])
-    own = _differences(old, new, _questions(zone, origin), None, origin)
+    own = _differences(old, new, questions=_questions(zone, origin), effect=None, by=origin)
     above = (old if after else new).find(origin, SOA) if origin != ROOT else None
     others: list[Difference] = []
     if above is not None:
         there = {(name.lower(), rdtype) for name, rdtype in _questions(zone, origin)}
         asked = (one for one in _questions(above, origin) if (one[0].lower(), one[1]) not in there)
-        others = _differences(old, new, asked, Effect.MOVED, above.origin)
+        others = _differences(old, new, questions=asked, effect=Effect.MOVED, by=above.origin)
     complete = max(len(own), len(others)) <= MOST_LISTED
     return Differences(tuple(own[:MOST_LISTED]), tuple(others[:MOST_LISTED]), complete)
 
@@ -310,7 +310,7 @@ def _differences(
     for name, rdtype in questions:
         one, two = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
         if (one.rcode, one.answer) != (two.rcode, two.answer):
-            found.append(Difference(name, rdtype, one, two, effect, by))
+            found.append(Difference(name, rdtype, before=one, after=two, effect=effect, by=by))
         if len(found) > MOST_LISTED:
             break
     return found

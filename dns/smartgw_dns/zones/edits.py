@@ -151,7 +151,7 @@ def difference(old: Zone, new: Zone) -> tuple[Change, ...]:
             ]
     for key, entry in old.sorted():
         if new.entries.get(key) is None:
-            found += [Change(entry.owner, rrset.rdtype, None) for rrset in entry.rrsets]
+            found += [Change(entry.owner, rrset.rdtype, rrset=None) for rrset in entry.rrsets]
     return tuple(found)
 
 
@@ -212,7 +212,9 @@ class _Draft:
     """The entries of a zone while it changes. `changed` has the new ones, None for deleted ones."""
 
     def __init__(self, zone: Zone) -> None:
-        self.origin, self.entries, self.records = zone.origin, zone.entries, zone.records
+        self.origin = zone.origin
+        self.entries = zone.entries
+        self.records = zone.records
         self.changed: dict[bytes, Entry | None] = {}
         self._leading = zone.leading
 

@@ -27,9 +27,37 @@ _REDIRECTS: Final = frozenset(
 """Types of single providers: answers that they look up, and services that are no answers."""
 _PUBLIC: Final = frozenset(
     (
-        *("app", "arpa", "biz", "blog", "cloud", "com", "dev", "edu", "email", "gov", "host"),
-        *("info", "int", "live", "mil", "mobi", "name", "net", "network", "online", "org", "page"),
-        *("pro", "shop", "site", "space", "store", "systems", "tech", "website", "xyz"),
+        "app",
+        "arpa",
+        "biz",
+        "blog",
+        "cloud",
+        "com",
+        "dev",
+        "edu",
+        "email",
+        "gov",
+        "host",
+        "info",
+        "int",
+        "live",
+        "mil",
+        "mobi",
+        "name",
+        "net",
+        "network",
+        "online",
+        "org",
+        "page",
+        "pro",
+        "shop",
+        "site",
+        "space",
+        "store",
+        "systems",
+        "tech",
+        "website",
+        "xyz",
     )
 )
 """Ends of names that are read as whole ones, beside all of two letters."""
@@ -105,7 +133,9 @@ class _Relative:
     __slots__ = ("key", "line", "text")
 
     def __init__(self, text: str, key: bytes, line: int) -> None:
-        self.text, self.key, self.line = text, key, line
+        self.text = text
+        self.key = key
+        self.line = line
 
 
 class _Tokenizer(BoundedTokenizer):
@@ -121,7 +151,8 @@ class _Tokenizer(BoundedTokenizer):
         super().__init__(text, idna_codec=ASCII_NAMES)
         self.rdtype = self.line = 0
         self.relative: list[_Relative] = []
-        self._zone, self._whole = zone.lower(), whole
+        self._zone = zone.lower()
+        self._whole = whole
         # A single label may as well be a name within the zone.
         self._suffix = text_of(self._zone)[:-1] if len(starts(zone)) > 1 else None
 
@@ -183,7 +214,8 @@ class _Reader(Reader):
         return super()._type(word)
 
     def _rdata(self, rdtype: int, tok: dns.tokenizer.Tokenizer) -> bytes:
-        self.tok.rdtype, self.tok.line = rdtype, self.line
+        self.tok.rdtype = rdtype
+        self.tok.line = self.line
         try:
             if rdtype in records.TEXTS and tok is self.tok:
                 return self._text(rdtype)

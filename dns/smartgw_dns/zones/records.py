@@ -180,7 +180,7 @@ def read_rdata(rdtype: int, text: object) -> bytes:
         raise RecordRefused("rdata", "the rdata has a control character; write it as \\010")
     try:
         tok = dns.tokenizer.Tokenizer(in_quotes(rdtype, text), idna_codec=ASCII_NAMES)
-        rdata = parse_rdata(rdtype, tok, None)
+        rdata = parse_rdata(rdtype, tok, origin=None)
         wire = rdata.to_wire()
     except dns.name.NeedAbsoluteNameOrOrigin as error:
         message = f"a name in {text[:300]!r} is not absolute; end it with a dot"

@@ -180,7 +180,7 @@ class StoredDifference:
     def __iter__(self) -> Iterator[Change]:
         # Deletions first, so that of a name that is written otherwise nothing of the old is left.
         for key, rdtype in self.gone:
-            yield Change(key, rdtype, None)
+            yield Change(key, rdtype, rrset=None)
         yield from map(unpack, self.packed)
 
 

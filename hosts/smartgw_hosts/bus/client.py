@@ -338,7 +338,7 @@ class Bus:
             connection.discard()
             if self._connection is connection:
                 self._connection = None
-                self._tell_state(False)
+                self._tell_state(connected=False)
 
     def _timeout_after(self, fault: BaseException) -> float:
         """Return the next connection timeout.
@@ -367,7 +367,7 @@ class Bus:
             away, self._lost_at = self.back_at - self._lost_at, None
             _log.info("bus: connected again after %.0f s, to %s", away, address)
         self._up.set()
-        self._tell_state(True)
+        self._tell_state(connected=True)
 
     def _lost(self, connection: BusConnection, address: BusAddress) -> None:
         self._lost_at = time.monotonic()

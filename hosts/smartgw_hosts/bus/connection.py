@@ -237,7 +237,8 @@ class BusConnection(Client):
         """Send PING and wait for PONG. Return the seconds. Raises TimeoutError."""
         if self._pending:
             self._writer().writelines(self._pending)
-            self._pending, self._pending_data_size = [], 0
+            self._pending = []
+            self._pending_data_size = 0
         answered = asyncio.get_running_loop().create_future()
         self._pongs.append(answered)
         began = time.monotonic()

@@ -361,7 +361,9 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
             named, _, section = fields.partition(b"\r\n")
             named = named[6:]
         method, _, target = first[: len(first) - 9].partition(b" ")
-        repeated = parse_repeated(method, target, named, section, names, bounds)
+        repeated = parse_repeated(
+            method, target, host=named, fields=section, names=names, bounds=bounds
+        )
         if repeated is not None:
             return repeated
     _check_line(first)

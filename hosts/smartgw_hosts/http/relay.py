@@ -79,7 +79,8 @@ def join(
     """
     one = PipeEnd(first, on_first_lost, on_bytes)
     other = PipeEnd(second, lambda: None, on_bytes)
-    one.peer, other.peer = other, one
+    one.peer = other
+    other.peer = one
     one.ended = first_ended
     first.set_protocol(one)
     second.set_protocol(other)

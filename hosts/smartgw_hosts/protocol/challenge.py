@@ -235,7 +235,8 @@ class ChallengeResponder:
             if declined.status == 403:
                 self.declined = declined.text
             return declined.status, json.dumps({"error": declined.text}).encode()
-        self.signed_at, self.declined = now, ""
+        self.signed_at = now
+        self.declined = ""
         signature = self._identity.sign(CONTEXT, signed_bytes(challenge))
         answer = {"host": self._host_id, "signature": encode64(signature)}
         return 200, json.dumps(answer).encode()

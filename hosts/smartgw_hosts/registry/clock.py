@@ -91,6 +91,7 @@ class IssueClock:
         others = (wall - now, self._before)
         for other in others:
             if other is not None and abs(other - self._offset) > APART:
-                self._before, self._offset = self._offset, other
+                self._before = self._offset
+                self._offset = other
                 return True
         return False

@@ -270,7 +270,8 @@ class Discovery:
         # Heartbeats may be among what was dropped: we did not hear, they were not silent. Told
         # once in a heartbeat, for it also puts off the verifications that are due.
         if drops != self._drops and now >= self._drops_told + self._pool.settings.heartbeat:
-            self._drops, self._drops_told = drops, now
+            self._drops = drops
+            self._drops_told = now
             self._carry_out(self._pool.stalled(STALL, now))
         connected, generation = self._bus.connected, self._bus.counters["generations"]
         if not connected or generation != self._generation:

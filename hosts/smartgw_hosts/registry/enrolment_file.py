@@ -67,7 +67,8 @@ class EnrolmentFile:
             _log.error(
                 "the enrolment list of %s stays in force, for the new one is refused; "
                 "correct it, which needs no restart:\n%s",
-                *(since, error),
+                since,
+                error,
             )
             return False
         self._refused = ""

@@ -36,5 +36,7 @@ class Host:
         """Return the host from a `dump`, which may have been converted to JSON."""
         record, described, sequence, heard, trusted, cost = data
         host = cls(record_of(record), description_of(described), sequence)
-        host.heard, host.trusted, host.cost = heard, trusted, cost
+        host.heard = heard
+        host.trusted = trusted
+        host.cost = cost
         return host

@@ -36,7 +36,8 @@ class Leases:
         """Restore a state from `dump`."""
         due, floor, self._away_since, back_at, asked_at = data
         self._timers.load(due)
-        self._floor, self._back_at = time_of(floor), time_of(back_at)
+        self._floor = time_of(floor)
+        self._back_at = time_of(back_at)
         self._asked_at = time_of(asked_at)
 
     def __contains__(self, host_id: str) -> bool:

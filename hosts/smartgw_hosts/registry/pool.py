@@ -220,7 +220,12 @@ class Pool:
                 continue
             # Any message of this boot is newer than what was stored.
             said = Message(
-                MessageKind.HEARTBEAT, known.host_id, known.boot, 0, 0, known.description
+                kind=MessageKind.HEARTBEAT,
+                host_id=known.host_id,
+                boot=known.boot,
+                sequence=0,
+                time_ms=0,
+                description=known.description,
             )
             try:
                 self._meet(said, known.description, grant, 0, now)
@@ -308,7 +313,8 @@ class Pool:
         elif message.description is not None:
             self._hear(host, message, message.description, grant, signed.size, now)
         else:
-            host.sequence, host.heard = message.sequence, now
+            host.sequence = message.sequence
+            host.heard = now
             self._change(host, boot=message.boot)
             self._move(host, Event.LEFT if host.trusted else Event.FORGOTTEN, "left", now)
 
@@ -366,7 +372,8 @@ class Pool:
         if host.cost and not known:
             self._check_room(0, size + RECORD_BYTES - host.cost)
             self._charge(host, size + RECORD_BYTES)
-        host.sequence, host.heard = message.sequence, now
+        host.sequence = message.sequence
+        host.heard = now
         if record.state is _H:
             self._unheard.discard(message.host_id)
             self._leases.heard(message.host_id, now)

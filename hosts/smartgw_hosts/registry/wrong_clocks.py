@@ -49,13 +49,15 @@ class WrongClocks:
             or found.heard + TERM < now
             or (not found.confirmed and abs(age - found.age) > CONFIRM / 2)
         ):
-            found = _Wrong(claims, detail, now, now, now - REMIND, age)
+            found = _Wrong(claims, detail, since=now, heard=now, reminded=now - REMIND, age=age)
         if age <= 0 or now >= found.since + CONFIRM:
             found.confirmed = True
         if len(self._hosts) >= MOST:
             del self._hosts[next(iter(self._hosts))]
         self._hosts[claims.host_id] = found
-        found.claims, found.detail, found.heard = claims, detail, now
+        found.claims = claims
+        found.detail = detail
+        found.heard = now
         if not found.confirmed or now < found.reminded + REMIND:
             return False
         found.reminded = now

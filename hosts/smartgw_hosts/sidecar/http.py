@@ -249,7 +249,8 @@ class HttpConnection(SidecarConnection):
         """Drop the processed data up to `end`."""
         self._at = end
         if end == len(self._input):
-            self._input, self._at = b"", 0
+            self._input = b""
+            self._at = 0
 
     def _read_head(self) -> bool:
         """Parse the next request head. Return whether there is more to do in this iteration."""
@@ -274,7 +275,8 @@ class HttpConnection(SidecarConnection):
         if request.target != raw.split(b" ", 2)[1]:
             raw = _in_origin_form(raw, request)
             request = parse_request(raw, NAMES, BOUNDS)
-        self._request, self._raw_head = request, raw
+        self._request = request
+        self._raw_head = raw
         self._body = body_of(request.length)
         self._discard = self._answering = self._answered = False
         self._last = self._registry.stopping or not request.keep_alive or request.version == HTTP_10

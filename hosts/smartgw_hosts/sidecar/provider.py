@@ -63,7 +63,8 @@ class FieldFile:
 
     def __init__(self, name: bytes, path: Path) -> None:
         """Read the file. Raises ValueError, never with the value."""
-        self.name, self._path = name, path
+        self.name = name
+        self._path = path
         self._line = self._read()
         self._read_at = time.monotonic()
         self._fault = ""
@@ -73,7 +74,8 @@ class FieldFile:
         if now >= self._read_at + FRESH_SECONDS:
             self._read_at = now
             try:
-                self._line, self._fault = self._read(), ""
+                self._line = self._read()
+                self._fault = ""
             except ValueError as error:
                 if self._fault != str(error):
                     _log.warning("%s; its last value is sent", error)

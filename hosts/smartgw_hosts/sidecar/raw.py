@@ -158,7 +158,8 @@ class RawConnection(SidecarConnection):
         if not self._proven or not speaks_http or self._ended:
             reset(self.transport)
             return
-        self._refused, self._input = True, b""
+        self._refused = True
+        self._input = b""
         lines = fault_lines("app_unreachable", sent=False)
         answer = local_reply(502, b"", *lines, b"Connection: close")
         self.transport.write(answer)

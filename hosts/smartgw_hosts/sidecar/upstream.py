@@ -296,7 +296,8 @@ class AppConnection(asyncio.Protocol):
         """Drop the processed data up to `end`."""
         self._at = end
         if end == len(self._input):
-            self._input, self._at = b"", 0
+            self._input = b""
+            self._at = 0
 
     def _read_head(self) -> bool:
         end = self._input.find(b"\r\n\r\n", self._at)

@@ -436,7 +436,8 @@ class TunnelledRequest:
         own = cast("asyncio.Transport", _StreamPipe(self._tunnel, self._h2, self))
         relay = PipeEnd(own, _nothing, _nothing)
         peer = PipeEnd(app.transport, _nothing, _nothing)
-        relay.peer, peer.peer = peer, relay
+        relay.peer = peer
+        peer.peer = relay
         self._relay = relay
         app.transport.set_protocol(peer)
         if self._blocked:

@@ -137,7 +137,8 @@ class TunnelPlan:
         for place in places.keys() - known:
             # The dials in vain were for another process there.
             if (one := self._targets.get(places[place])) is not None:
-                one.idle, one.due = 0, float("-inf")
+                one.idle = 0
+                one.due = float("-inf")
 
     def _remember(self, urls: Iterable[str]) -> None:
         for url in urls:

@@ -49,10 +49,28 @@ saves a fifth of the time."""
 _UNIT = 600_000
 """Bytes of C for one run of the compiler. Its start takes time, and more bytes take memory."""
 _IDLE_PASSES = (
-    *("cprop-registers", "dse", "forward-propagate", "if-conversion", "if-conversion2"),
-    *("ipa-modref", "ipa-pure-const", "ipa-reference", "move-loop-invariants", "tree-bit-ccp"),
-    *("tree-dse", "tree-loop-optimize", "tree-pta", "tree-reassoc", "tree-sink", "tree-slsr"),
-    *("shrink-wrap", "ssa-backprop", "ssa-phiopt", "tree-ccp", "tree-copy-prop", "tree-fre"),
+    "cprop-registers",
+    "dse",
+    "forward-propagate",
+    "if-conversion",
+    "if-conversion2",
+    "ipa-modref",
+    "ipa-pure-const",
+    "ipa-reference",
+    "move-loop-invariants",
+    "tree-bit-ccp",
+    "tree-dse",
+    "tree-loop-optimize",
+    "tree-pta",
+    "tree-reassoc",
+    "tree-sink",
+    "tree-slsr",
+    "shrink-wrap",
+    "ssa-backprop",
+    "ssa-phiopt",
+    "tree-ccp",
+    "tree-copy-prop",
+    "tree-fre",
 )
 """These take a sixth of gcc's time, and find almost nothing in code that only calls CPython.
 `thread-jumps` is not among them: without it a request takes a hundredth more."""

@@ -132,7 +132,9 @@ def acquire(
     http, https, links, edge, trusted = (
         tuple(made[name]) for name in (HTTP, HTTPS, LINKS, EDGE, TRUSTED)
     )
-    found = Listeners(http, https, links, made[INTERNAL][0], tuple(dns), edge, trusted)
+    found = Listeners(
+        http, https, links, internal=made[INTERNAL][0], dns=tuple(dns), edge=edge, trusted=trusted
+    )
     for listener in found.public:
         # Linux hands it on to the connections that are accepted. Without it the kernel takes
         # megabytes for a client that does not read, in long turns of the loop; how much is on its

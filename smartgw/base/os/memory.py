@@ -65,7 +65,8 @@ class Settling:
     __slots__ = ("_count", "_since")
 
     def __init__(self) -> None:
-        self._count, self._since = 0, 0.0
+        self._count = 0
+        self._since = 0.0
 
     def note(self, entries: int) -> None:
         """Record the number of changed entries."""
@@ -74,7 +75,8 @@ class Settling:
             now = time.monotonic()
             if now - self._since < _MANY_SECONDS:
                 settle()
-            self._count, self._since = 0, now
+            self._count = 0
+            self._since = now
 
 
 class Rebuilding:
@@ -93,7 +95,9 @@ class Rebuilding:
     def note(self, entries: int, now: float, *, much_left: bool) -> None:
         """Record a step, after which the table has so many entries. `now` is monotonic."""
         if entries >= self._largest + _GROWTH:
-            self._largest, self._blocks, self._check_at = entries, 0, now + _CHECK_SECONDS
+            self._largest = entries
+            self._blocks = 0
+            self._check_at = now + _CHECK_SECONDS
         elif not much_left:
             return
         if now >= self._check_at:

@@ -126,11 +126,19 @@ def load(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -
         dotted = ".".join(key)
         for length in range(len(key), 0, -1):
             if key[:length] in origins:
-                return ConfigProblem(origins[key[:length]], dotted, None, fault, remedy)
+                return ConfigProblem(
+                    source=origins[key[:length]], key=dotted, line=None, fault=fault, remedy=remedy
+                )
         lines.update(() if lines else _lines(text))
         heads = (place[:length] for length in range(len(place), 0, -1))
         line = next((lines[head] for head in heads if head in lines), None)
-        return ConfigProblem(str(path) if path else "environment", dotted, line, fault, remedy)
+        return ConfigProblem(
+            source=str(path) if path else "environment",
+            key=dotted,
+            line=line,
+            fault=fault,
+            remedy=remedy,
+        )
 
     for item in found:
         if item["type"] == "too_short" and item["input"]:
@@ -145,7 +153,12 @@ def load(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -
         if path is None and not origins:
             fault = f"no --config FILE given, and {FILE_VARIABLE} is not set"
             remedy = "name the file, or set what follows by variables"
-            problems.insert(0, ConfigProblem("configuration", "", None, fault, remedy))
+            problems.insert(
+                0,
+                ConfigProblem(
+                    source="configuration", key="", line=None, fault=fault, remedy=remedy
+                ),
+            )
         raise ConfigError(problems) from None
     return settings
 
@@ -154,7 +167,9 @@ def _text(path: Path) -> str:
     """Return the file's text. Raises ConfigError."""
 
     def refused(fault: str, remedy: str) -> ConfigError:
-        return ConfigError([ConfigProblem(str(path), "", None, fault, remedy)])
+        return ConfigError(
+            [ConfigProblem(source=str(path), key="", line=None, fault=fault, remedy=remedy)]
+        )
 
     try:
         if path.is_dir():
@@ -173,7 +188,15 @@ def _text(path: Path) -> str:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
-            [ConfigProblem(str(path), "", line, "is not UTF-8", "save the file as UTF-8 text")]
+            [
+                ConfigProblem(
+                    source=str(path),
+                    key="",
+                    line=line,
+                    fault="is not UTF-8",
+                    remedy="save the file as UTF-8 text",
+                )
+            ]
         ) from None
 
 
@@ -191,7 +214,9 @@ def _parsed(path: Path, text: str) -> dict[str, Any]:
         # The parser's words name a kind of character or a key, never a value.
         fault = f"is not TOML: {fault}"
     remedy = 'write [section] and key = value lines, text in "quotes", each key once'
-    raise ConfigError([ConfigProblem(str(path), "", line, fault, remedy)])
+    raise ConfigError(
+        [ConfigProblem(source=str(path), key="", line=line, fault=fault, remedy=remedy)]
+    )
 
 
 def _anchor_paths(values: dict[str, Any], folder: Path) -> None:
@@ -221,7 +246,9 @@ def _override(
         if key is None:
             near = difflib.get_close_matches(name.upper(), known, 1, 0.7)
             remedy = f"did you mean {near[0]}? else unset it" if near else f"unset it; {LISTED}"
-            yield ConfigProblem(name, "", None, "is no setting", remedy)
+            yield ConfigProblem(
+                source=name, key="", line=None, fault="is no setting", remedy=remedy
+            )
             continue
         table = values
         for part in key[:-1]:

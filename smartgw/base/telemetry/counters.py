@@ -181,8 +181,14 @@ class Counters:
 
 HELD = frozenset(
     (
-        *("connections", "in_flight", "relays", "tunnels", "upstream_connections"),
-        *("limit_callers", "sockets_exhausted", "store_away"),
+        "connections",
+        "in_flight",
+        "relays",
+        "tunnels",
+        "upstream_connections",
+        "limit_callers",
+        "sockets_exhausted",
+        "store_away",
     )
 )
 """Gauges, which end with their process."""

@@ -7,8 +7,21 @@ from typing import Final
 
 # Seconds. Fine below a millisecond, where the gateway's own cost shows; the last is a deadline.
 _DURATIONS: Final = (
-    *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
-    *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
 )
 
 # Without slots, which the compiler gives its classes anyhow and cannot have made for it.

@@ -52,12 +52,34 @@ class Trace:
         """
         method = facts["http.request.method"]
         failed = facts["http.response.status_code"] >= 500
-        made = [self._span(0, self.parent, _SERVER, method, started, ended, facts, offset)]
+        made = [
+            self._span(
+                number=0,
+                parent=self.parent,
+                kind=_SERVER,
+                name=method,
+                started=started,
+                ended=ended,
+                facts=facts,
+                offset=offset,
+            )
+        ]
         ends = [*(start for start, _ in self.attempts[1:]), ended]
         for number, ((start, place), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
             what = {"server.address": place}
             own = self._id(0)
-            made.append(self._span(number, own, _CLIENT, method, start, end, what, offset))
+            made.append(
+                self._span(
+                    number,
+                    parent=own,
+                    kind=_CLIENT,
+                    name=method,
+                    started=start,
+                    ended=end,
+                    facts=what,
+                    offset=offset,
+                )
+            )
         if failed:
             made[0]["status"] = {"code": _FAILED}
         return made

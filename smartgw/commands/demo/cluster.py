@@ -177,10 +177,22 @@ class ClusterLayout:
             )
         host, _, port = self.valkey.partition(":")
         return [
-            *(binary, "--bind", host, "--port", port),
-            *("--dir", str(self.folder), "--save", "", "--appendonly", "no"),
+            binary,
+            "--bind",
+            host,
+            "--port",
+            port,
+            "--dir",
+            str(self.folder),
+            "--save",
+            "",
+            "--appendonly",
+            "no",
             # Rather none than forget whom it has counted.
-            *("--maxmemory", "256mb", "--maxmemory-policy", "noeviction"),
+            "--maxmemory",
+            "256mb",
+            "--maxmemory-policy",
+            "noeviction",
         ]
 
     def gateway_command(self) -> list[str]:
@@ -189,23 +201,45 @@ class ClusterLayout:
 
     def host_command(self, host_id: str, clusters: Sequence["ClusterLayout"]) -> list[str]:
         return [
-            *(sys.executable, "-Pm", "smartgw.commands.demo.app"),
-            *("--cluster", self.cluster_id, "--host-id", host_id),
-            *("--key", str(self.seed(host_id)), "--state", str(self.folder)),
-            *("--heartbeat", str(HEARTBEAT)),
+            sys.executable,
+            "-Pm",
+            "smartgw.commands.demo.app",
+            "--cluster",
+            self.cluster_id,
+            "--host-id",
+            host_id,
+            "--key",
+            str(self.seed(host_id)),
+            "--state",
+            str(self.folder),
+            "--heartbeat",
+            str(HEARTBEAT),
             # Every other host runs the next version.
-            *("--version", f"{1 + self.host_ids.index(host_id) % 2}.0"),
+            "--version",
+            f"{1 + self.host_ids.index(host_id) % 2}.0",
             *(word for url in self._bus(clusters) for word in ("--bus", url)),
-            *("--gateway", f"http://{self.internal}"),
+            "--gateway",
+            f"http://{self.internal}",
             *(word for app_id in (*APPS, CHAT) for word in ("--app", app_id)),
         ]
 
     def laptop_command(self) -> list[str]:
         return [
-            *(sys.executable, "-Pm", "smartgw.commands.demo.app"),
-            *("--cluster", self.cluster_id, "--host-id", LAPTOP, "--app", LAPTOP_APP),
-            *("--key", str(self.seed(LAPTOP)), "--state", str(self.folder)),
-            *("--tunnel", f"http://{self.http}"),
+            sys.executable,
+            "-Pm",
+            "smartgw.commands.demo.app",
+            "--cluster",
+            self.cluster_id,
+            "--host-id",
+            LAPTOP,
+            "--app",
+            LAPTOP_APP,
+            "--key",
+            str(self.seed(LAPTOP)),
+            "--state",
+            str(self.folder),
+            "--tunnel",
+            f"http://{self.http}",
         ]
 
     def write_files(self, clusters: Sequence["ClusterLayout"]) -> None:

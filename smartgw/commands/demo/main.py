@@ -201,7 +201,13 @@ class Running:
         wanted = {"apps": [CHAT], "labels": {"of": "demo"}}
         try:
             made = [
-                ask(gateway, "PUT", f"/api/v3/apps/{app_id}", record, {"If-None-Match": "*"})
+                ask(
+                    endpoint=gateway,
+                    method="PUT",
+                    path=f"/api/v3/apps/{app_id}",
+                    body=record,
+                    fields={"If-None-Match": "*"},
+                )
                 for app_id, record in ((CHAT, CHAT_RECORD), (CATALOGUE, CATALOGUE_RECORD))
             ]
             key = ask(gateway, "POST", "/api/v3/keys", wanted)
@@ -323,11 +329,23 @@ def _registered(cluster: ClusterLayout, token: str) -> bool:
         if known and _resolves(cluster):
             return True
         answers = [
-            ask(gateway, "PUT", f"/api/v3/apps/{app_id}", decided, {"If-None-Match": "*"})
+            ask(
+                endpoint=gateway,
+                method="PUT",
+                path=f"/api/v3/apps/{app_id}",
+                body=decided,
+                fields={"If-None-Match": "*"},
+            )
             for app_id in APPS
         ]
         if all(answer.status == 201 for answer in answers):
-            ask(gateway, "PUT", "/api/v3/apps/blog/rules", BLOG_RULES, {"If-None-Match": "*"})
+            ask(
+                endpoint=gateway,
+                method="PUT",
+                path="/api/v3/apps/blog/rules",
+                body=BLOG_RULES,
+                fields={"If-None-Match": "*"},
+            )
         there = {"addresses": ["127.0.0.1"]}
         named = ask(gateway, "PUT", "/api/v3/dns/app-wildcards", there)
     except Unreachable:
@@ -484,7 +502,11 @@ def _introduction(running: Running, args: argparse.Namespace) -> Iterator[str]:
     if moved:
         yield "Ports are taken: using " + ", ".join(f"{one.used} for {one.wanted}" for one in moved)
     yield from introduction(
-        running.describe(), args.dir.absolute(), os.getpid(), command, _where(args)
+        facts=running.describe(),
+        folder=args.dir.absolute(),
+        pid=os.getpid(),
+        command=command,
+        where=_where(args),
     )
 
 

@@ -208,8 +208,13 @@ class _Check:
         args, identity = self._args, keyfile.load(self._args.key)
         now_ms = time.time_ns() // 1_000_000
         asked = challenge.Challenge(
-            os.urandom(challenge.NONCE_BYTES),
-            *("check", args.cluster, args.id, args.announce, identity.public_key, now_ms),
+            nonce=os.urandom(challenge.NONCE_BYTES),
+            gateway_id="check",
+            cluster_id=args.cluster,
+            host_id=args.id,
+            address=args.announce,
+            key=identity.public_key,
+            issued_ms=now_ms,
         )
         body = challenge.request(asked).partition(b"\r\n\r\n")[2]
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(args.listen.host, args.listen.host)

@@ -312,14 +312,22 @@ def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any
     path = f"/api/v3/apps/{quote(app_id, safe='')}"
     label = None if default_label(app_id) else label_of(app_id) or "app"
     wanted: dict[str, Any] = {"label": label, "limit": LIMIT}
-    answer = ask(gateway, "PUT", path, wanted, {"If-None-Match": "*"})
+    answer = ask(
+        endpoint=gateway, method="PUT", path=path, body=wanted, fields={"If-None-Match": "*"}
+    )
     if answer.status == 412:
         answer = ask(gateway, "GET", path)
         app = done(answer)
         if app["limit"] is not None or app_id in demo.apps:
             return _object(app)
         wanted = {name: app[name] for name in MEMBERS} | {"limit": LIMIT}
-        answer = ask(gateway, "PUT", path, wanted, {"If-Match": str(answer.etag)})
+        answer = ask(
+            endpoint=gateway,
+            method="PUT",
+            path=path,
+            body=wanted,
+            fields={"If-Match": str(answer.etag)},
+        )
     if answer.detail("reason") == "name_taken":
         raise _NameTaken(f"{app_id} cannot be the app's name: {answer.error}; choose another --app")
     return _object(done(answer, (200, 201)))

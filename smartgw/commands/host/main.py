@@ -369,8 +369,10 @@ def _demo(args: argparse.Namespace) -> join.Demo | None:
 
 def _join(args: argparse.Namespace, demo: join.Demo) -> join.Member:
     member = join.join(demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key)
-    args.app, args.cluster = list(member.apps), member.cluster.cluster_id
-    args.id, args.key = member.host_id, member.key
+    args.app = list(member.apps)
+    args.cluster = member.cluster.cluster_id
+    args.id = member.host_id
+    args.key = member.key
     args.bus = args.bus or demo.bus(member.cluster)
     args.gateway = args.gateway or [f"http://{member.cluster.gateway.address}"]
     if args.listen is None:

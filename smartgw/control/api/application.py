@@ -33,7 +33,7 @@ from smartgw.control.api.relay import Relay
 from smartgw.control.api.responses import ApiError, Handler, answer_errors, json_body
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.control.api.wait import Waits
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.api import HEALTHZ, DiscoveryApi, Observed, ProblemsApi, healthz
 from smartgw.control.health.installation_api import InstallationApi
 from smartgw.features.apps.api.apps import Control
@@ -103,7 +103,8 @@ class Api:
         domains = Domains(gateway, audit, self._metering if sessions_claim else None)
         bundles = BundlesApi(gateway)
         self._open: tuple[Bound, ...] = (
-            *((HEALTHZ, healthz), *discovery.bounds),
+            (HEALTHZ, healthz),
+            *discovery.bounds,
             *clusters.bounds,
             *Resolve(lambda: gateway.dns, self._metering).bounds,
             *domains.for_sessions,
@@ -119,11 +120,11 @@ class Api:
             await domains.app_deleted(app_id)
 
         control = Control(
-            lambda: gateway.durable,
-            audit,
-            lambda: gateway.settings.base_domains,
-            app_deleted,
-            lambda cluster: gateway.tunnels.address_of(cluster),
+            durable=lambda: gateway.durable,
+            audit=audit,
+            base_domains=lambda: gateway.settings.base_domains,
+            before_deletion=app_deleted,
+            dialled=lambda cluster: gateway.tunnels.address_of(cluster),
         )
         zones = ZonesApi(lambda: gateway.dns, audit, lambda: gateway.settings.base_domains)
         self._control: tuple[Bound, ...] = (

@@ -149,7 +149,8 @@ class IssuerKeys:
             except KeysRefused as error:
                 content = NoKeySet(str(error))
             else:
-                self.fault, self.content = "", content
+                self.fault = ""
+                self.content = content
                 self._good_at = self._clock()
                 return
         self.fault = f"keys of {self.name}: {self._file or self._url or self.name} {content}"

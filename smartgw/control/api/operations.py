@@ -293,7 +293,7 @@ class AccessGuard:
         if about is None or (operation.dry_runs and Right.READ in rights.may):
             return
         if rights.tenants is None or about is About.PLATFORM:
-            allow(rights, operation.needs, None)
+            allow(rights, operation.needs, tenant=None)
         elif about is About.APP:
             app_id = _path(operation, request.rel_url.raw_path)["app_id"]
             durable = self._durable()

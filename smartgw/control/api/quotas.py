@@ -172,7 +172,7 @@ class Metering:
         who = identity_key(caller.issuer, caller.session_id)
         return (
             Budget((_NAMES[1], "", who), rates.queries, rates.window, units),
-            Budget((_NAMES[2], "", who), rates.queries_a_day, None, units),
+            Budget((_NAMES[2], "", who), rates.queries_a_day, window=None, units=units),
         )
 
     def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:

@@ -10,7 +10,7 @@ from smartgw.control.api import models
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import About, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import Presence
 from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
 

@@ -90,7 +90,7 @@ class Records:
         etag = etag_of(stored)
         fields = self._age(durable)
         if unchanged(tags_of(call, "If-None-Match"), etag):
-            return Reply(None, 304, etag, fields)
+            return Reply(body=None, status=304, etag=etag, fields=fields)
         return Reply(self._shown(durable.desired, stored), 200, etag, fields)
 
     async def page(
@@ -126,7 +126,7 @@ class Records:
             "next_cursor": found[-1][0].partition(".")[2] if more else None,
             "age_seconds": round(durable.age or 0.0, 3),
         }
-        return Reply(body, 200, None, self._age(durable))
+        return Reply(body, 200, etag=None, fields=self._age(durable))
 
     async def put(
         self, call: Call, record: Record, subject: dict[str, str], place: Place = str
@@ -175,14 +175,27 @@ class Records:
             try:
                 after = await durable.write(record, 0 if found is None else found.revision)
             except Conflict as conflict:
-                await self._again(match or none_match, durable, key, conflict, attempt)
+                await self._again(
+                    condition=match or none_match,
+                    durable=durable,
+                    key=key,
+                    conflict=conflict,
+                    done=attempt,
+                )
                 continue
             except NameTaken as error:
                 raise name_taken(call, durable.desired, error, place(error.name)) from None
             except StateUnavailable as error:
                 raise not_stored(error) from None
             done = action or ("create" if before is None else "replace")
-            await self._note(call, f"{self._name}.{done}", subject, durable.desired, found, after)
+            await self._note(
+                call,
+                action=f"{self._name}.{done}",
+                subject=subject,
+                desired=durable.desired,
+                before=found,
+                after=after,
+            )
             return self._written(durable, after, 201 if before is None else 200)
         raise clash()
 
@@ -206,13 +219,15 @@ class Records:
             durable = self._writable()
             found = durable.desired.records.get(key)
             before = _readable(found)
-            if not fresh and (before is None or not self._holds(match, None, before)):
+            if not fresh and (
+                before is None or not self._holds(match, none_match=None, now=before)
+            ):
                 fresh = await self._look(durable)
                 found = durable.desired.records.get(key)
             self._allow(call, found, next(iter(subject.values())))
             if is_newer(found):
                 raise newer_version(f"the {self._name}")
-            self._check(match, None, _readable(found))
+            self._check(match, none_match=None, now=_readable(found))
             if found is None:
                 raise self._unknown(next(iter(subject.values())))
             if before_it is not None:
@@ -220,12 +235,16 @@ class Records:
             try:
                 gone = await _delete(durable, key, found.revision, along)
             except Conflict as conflict:
-                await self._again(match, durable, key, conflict, attempt)
+                await self._again(
+                    condition=match, durable=durable, key=key, conflict=conflict, done=attempt
+                )
                 continue
             except StateUnavailable as error:
                 raise not_stored(error) from None
             action = f"{self._name}.delete"
-            await self._note(call, action, subject, durable.desired, gone or found, None)
+            await self._note(
+                call, action, subject, durable.desired, before=gone or found, after=None
+            )
             return Reply(None, 204)
         raise clash()
 

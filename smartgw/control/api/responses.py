@@ -118,7 +118,9 @@ class BadBody(ApiError):
         pointer, sentence = faults[0]
         told = [{"pointer": where, "message": why} for where, why in faults[:most]]
         super().__init__(
-            *(400, "bad_body", f"{pointer or 'the body'}: {sentence}"),
+            400,
+            "bad_body",
+            f"{pointer or 'the body'}: {sentence}",
             pointer=pointer,
             more={"faults": told} if len(told) > 1 else None,
         )
@@ -244,7 +246,7 @@ def tags(fields: Sequence[str]) -> Tags | None:
         return None
     text = ", ".join(fields).strip(" \t")
     if text == "*":
-        return Tags(True, frozenset(), frozenset())
+        return Tags(every=True, strong=frozenset(), weak=frozenset())
     strong: set[str] = set()
     weak: set[str] = set()
     place = 0
@@ -254,7 +256,7 @@ def tags(fields: Sequence[str]) -> Tags | None:
             raise ValueError('must be * or entity tags in quotes: "5-18f"')
         (weak if found[1] else strong).add(found[2])
         place = found.end()
-    return Tags(False, frozenset(strong), frozenset(weak))
+    return Tags(every=False, strong=frozenset(strong), weak=frozenset(weak))
 
 
 def holds(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:

@@ -266,7 +266,8 @@ class _Connection(RequestHandler):
         request, waits = self._served, self._server.waits
         unsent = self._wire.get_write_buffer_size()
         if unsent != self._unsent:
-            self._unsent, self._moved = unsent, now
+            self._unsent = unsent
+            self._moved = now
         taking = unsent > 0 and now < self._moved + waits.response_body
         if request is None:
             over, whole = not taking, False
@@ -291,12 +292,14 @@ class _Connection(RequestHandler):
         start_time: float | None,
         request_handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
     ) -> tuple[web.StreamResponse, bool]:
-        self._served, self._moved = request, self._loop.time()
+        self._served = request
+        self._moved = self._loop.time()
         self._look_again(whole=request.content.is_eof())
         try:
             return await super()._handle_request(request, start_time, request_handler)
         finally:
-            self._served, self._begun = None, False
+            self._served = None
+            self._begun = False
             self.deadline = self._loop.time() + self._server.waits.keepalive
             if self._server.table is not None:
                 self._server.table.rest(self)

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Bound, Call, Reply
 from smartgw.control.api.responses import ApiError
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.sync.models import MAX_WAIT
 from smartgw.state.disk.bundle import GENERATION_FIELD
 from smartgw.state.interface import AUTHORSHIP, Authorship
@@ -28,7 +28,8 @@ class Waits:
     """Wraps the operations that write the shared state."""
 
     def __init__(self, gateway: GatewayView, audit: Audit) -> None:
-        self._gateway, self._audit = gateway, audit
+        self._gateway = gateway
+        self._audit = audit
         self._followed: set[asyncio.Task[None]] = set()
 
     def around(self, bound: Bound) -> Bound:

@@ -25,7 +25,7 @@ from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import SharedProblem
 from smartgw.control.health.status import app_families, call_families
 from smartgw.control.health.texts import RUNBOOK, USUAL
@@ -225,7 +225,9 @@ class Observed:
         states = {"provisional": 0, "healthy": 0, "unhealthy": 0, "drained": 0}
         for host in self._gateway.hosts():
             states[str(host.state)] += 1
-        yield metrics.by_label("smartgw_hosts", "Hosts by state.", "state", states, "gauge")
+        yield metrics.by_label(
+            name="smartgw_hosts", help="Hosts by state.", label="state", values=states, kind="gauge"
+        )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield Family(
             "process_cpu_seconds_total",

@@ -106,7 +106,8 @@ class ChangeLog:
         known = {change.request_id for _, change in self._kept}
         missed = ((len(one.encode()), one) for one in changes if one.request_id not in known)
         merged = sorted((*missed, *self._kept), key=lambda pair: pair[1].time)
-        self._kept, self._size = deque(), 0
+        self._kept = deque()
+        self._size = 0
         for size, change in merged:
             self._keep(change, size)
 

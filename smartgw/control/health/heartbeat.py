@@ -364,7 +364,8 @@ class ReportBook:
             if self._has_room(report):
                 self._heard[key] = _Heard(report, now, revision or 0, now)
         else:
-            before.report, before.at = report, now
+            before.report = report
+            before.at = now
             # A new bucket begins at 0.
             before.wanted = min(before.wanted, revision or 0)
             behind = report.revision is not None and report.revision < before.wanted
@@ -372,7 +373,8 @@ class ReportBook:
             # One that works with the last good state says so itself.
             before.outdated = behind and report.mode == "live" and (late or before.outdated)
             if late and not behind:
-                before.wanted, before.wanted_at = revision or 0, now
+                before.wanted = revision or 0
+                before.wanted_at = now
         return fresh and not report.leaving
 
     def _has_room(self, report: GatewayReport) -> bool:

@@ -10,7 +10,7 @@ from smartgw.control.api.fields import Model, Time
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import (
     FORGOTTEN,
     MAX_GATEWAYS,

@@ -168,9 +168,11 @@ class ProblemWatch:
         self._gateway = gateway
         self._reach = reach
         self._identity = identity
-        self._cluster, self._id = settings.cluster, settings.gateway
+        self._cluster = settings.cluster
+        self._id = settings.gateway
         self._own = gateway_subject(self._cluster, self._id)
-        self.changes, self._events = changes, changes.events
+        self.changes = changes
+        self._events = changes.events
         changes.tell = self._tell_change
         self._version = version("smart-gateway")
         self.hosts = HostWatch(self._cluster, self._events)
@@ -193,7 +195,9 @@ class ProblemWatch:
         self._capacity = CapacityWatch()
         self._bypasses: list[PartFault] = []
         self._bypasses_digest = ""
-        self._forged, self._dropped, self._refused = Rising(), Rising(), Rising()
+        self._forged = Rising()
+        self._dropped = Rising()
+        self._refused = Rising()
         self._figures = gateway.figures()
         self._book = ReportBook()
         self.on_report: list[Callable[[GatewayReport], None]] = []

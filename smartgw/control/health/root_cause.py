@@ -19,7 +19,9 @@ EXPLAINS: Final[dict[ProblemId, frozenset[ProblemId]]] = {
     # The state lies on the bus, and reports come over it.
     ProblemId.BUS_DOWN: frozenset(
         {
-            *(ProblemId.STATE_DOWN, ProblemId.STATE_UNREPLICATED, ProblemId.GATEWAY_SILENT),
+            ProblemId.STATE_DOWN,
+            ProblemId.STATE_UNREPLICATED,
+            ProblemId.GATEWAY_SILENT,
             ProblemId.CERTIFICATE_MISSING,
             ProblemId.HOSTS_UNHEARD,
             ProblemId.NATS_DEGRADED,
@@ -31,7 +33,9 @@ EXPLAINS: Final[dict[ProblemId, frozenset[ProblemId]]] = {
 
 MAY_FOLLOW: Final = frozenset(
     {
-        *(ProblemId.APP_DOWN, ProblemId.APP_FAILING, ProblemId.APP_SLOW),
+        ProblemId.APP_DOWN,
+        ProblemId.APP_FAILING,
+        ProblemId.APP_SLOW,
         ProblemId.GATEWAY_SILENT,
     }
 )

@@ -175,11 +175,11 @@ def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
         {str(worker.number): worker.cpu for worker in workers},
     )
     yield by_label(
-        "smartgw_worker_resident_memory_bytes",
-        "Memory of the workers.",
-        "worker",
-        {str(worker.number): worker.memory for worker in workers},
-        "gauge",
+        name="smartgw_worker_resident_memory_bytes",
+        help="Memory of the workers.",
+        label="worker",
+        values={str(worker.number): worker.memory for worker in workers},
+        kind="gauge",
     )
 
 

@@ -376,12 +376,12 @@ def described(fault: PartFault, own: Subject) -> Problem:
     facts = {"gateway": own.name.rpartition("/")[2], **fault.facts}
     return Problem(
         fault.id,
-        own if fault.subject is None else fault.subject,
-        fault.severity or text.severity,
-        _filled(text.message, facts),
-        _filled(text.effect, facts),
-        _filled(text.next, facts),
-        fault.requests,
+        subject=own if fault.subject is None else fault.subject,
+        severity=fault.severity or text.severity,
+        message=_filled(text.message, facts),
+        effect=_filled(text.effect, facts),
+        next=_filled(text.next, facts),
+        requests=fault.requests,
     )
 
 

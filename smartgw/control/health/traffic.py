@@ -324,7 +324,13 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
     # One client is its own trouble. Many may be everybody behind a proxy that is not trusted.
     severity = Severity.INFO if share >= 50 else Severity.WARNING
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(ProblemId.CLIENTS_LIMITED, facts, subject, severity, refused)
+    return PartFault(
+        id=ProblemId.CLIENTS_LIMITED,
+        facts=facts,
+        subject=subject,
+        severity=severity,
+        requests=refused,
+    )
 
 
 def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:

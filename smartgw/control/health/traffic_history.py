@@ -125,7 +125,8 @@ class TrafficHistory:
             rows[app_id, None] = _cells(counts)
             if number % SLICE == 0:
                 yield
-        whole.requests, whole.failed = requests, failed
+        whole.requests = requests
+        whole.failed = failed
         yield from self._apps.add(rows)
         yield from self._errors.add(errors)
         yield from self._gateway.add({(_WHOLE, None): _cells(whole)})

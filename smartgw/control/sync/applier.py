@@ -73,10 +73,12 @@ class Acceptance:
         self.report: StateReport | None = None
         self.on_report: Callable[[], None] = lambda: None
         self._audit = audit
-        self._gateway, self._on_change = gateway, on_change
+        self._gateway = gateway
+        self._on_change = on_change
         self._refusals = Refusals(self.has_file)
         self._files: tuple[JudgedFile, JudgedFile] | None = None
-        self._due, self._hurried = asyncio.Event(), asyncio.Event()
+        self._due = asyncio.Event()
+        self._hurried = asyncio.Event()
         self._awaited = self._on_disk = self._deaths = 0
         self._unapplied: StateDifference | None = None
         self._batches: deque[tuple[int, Sequence[str]]] = deque(maxlen=_RECENT_BATCHES)
@@ -94,7 +96,8 @@ class Acceptance:
                 refused = JudgedFile(folder / "changes.held", identity)
                 trial = JudgedFile(folder / "changes.trial", identity)
                 self._files = refused, trial
-                refusals.refused, refusals.trial = refused.read(), next(iter(trial.read()), None)
+                refusals.refused = refused.read()
+                refusals.trial = next(iter(trial.read()), None)
                 if trial.orphaned:
                     refusals.died(time.monotonic())
         if restored is not None:

@@ -30,7 +30,8 @@ class JudgedFile:
     """
 
     def __init__(self, path: Path, identity: Identity) -> None:
-        self._path, self._identity = path, identity
+        self._path = path
+        self._identity = identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         self._written: Sequence[JudgedChange] = ()
         self._stale = False  # the content is invalid, and would be reported at every start
@@ -65,7 +66,8 @@ class JudgedFile:
             os.pwrite(self._descriptor, data, 0)
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
                 os.ftruncate(self._descriptor, len(data))
-            self._written, self._synced = changes, False
+            self._written = changes
+            self._synced = False
             self._stale = False
         except OSError as error:
             self._log(logging.ERROR, "write", f"{self._path}: not written: {error.strerror}")
@@ -94,10 +96,12 @@ def _members(change: JudgedChange) -> dict[str, Any]:
 
 def _change_of(members: dict[str, Any]) -> JudgedChange:
     return JudgedChange(
-        tuple(members["generations"]),
-        members["before"],
-        {key: text and decode(key, text.encode()) for key, text in members["former"].items()},
-        members["reason"] and NackReason(members["reason"]),
-        members["detail"],
-        members["deaths"],
+        generations=tuple(members["generations"]),
+        before=members["before"],
+        former={
+            key: text and decode(key, text.encode()) for key, text in members["former"].items()
+        },
+        reason=members["reason"] and NackReason(members["reason"]),
+        detail=members["detail"],
+        deaths=members["deaths"],
     )

@@ -135,7 +135,8 @@ class Refusals:
 
     def _begin(self, app_ids: Iterable[str], now: float) -> None:
         """Judge the first state. `refused` has what the process before has left."""
-        self._begun, self._trial_ends = True, now + TRIAL_SECONDS
+        self._begun = True
+        self._trial_ends = now + TRIAL_SECONDS
         self.refused = [
             one
             for one in self.refused
@@ -149,7 +150,15 @@ class Refusals:
                 # No former rules are known. These fail their requests, which opens nothing.
                 generation, former = self._generation(key), _records(self.wanted, (key,))
                 reason = NackReason.MISSING_PLUGIN
-                self.refused.append(JudgedChange((generation,), generation, former, reason, detail))
+                self.refused.append(
+                    JudgedChange(
+                        generations=(generation,),
+                        before=generation,
+                        former=former,
+                        reason=reason,
+                        detail=detail,
+                    )
+                )
 
     def _generation(self, key: str) -> int:
         stored = self.wanted.records.get(key)

@@ -96,11 +96,26 @@ class OwnStore:
 
     def _command(self) -> list[str]:
         return [
-            *(self._program, "--port", "0", "--unixsocket", self._socket),
-            *("--unixsocketperm", "700", "--dir", str(self._folder.path), "--loglevel", "warning"),
+            self._program,
+            "--port",
+            "0",
+            "--unixsocket",
+            self._socket,
+            "--unixsocketperm",
+            "700",
+            "--dir",
+            str(self._folder.path),
+            "--loglevel",
+            "warning",
             # What is counted is worth nothing after a minute.
-            *("--save", "", "--appendonly", "no"),
-            *("--maxmemory", f"{MEMORY_MIB}mb", "--maxmemory-policy", "noeviction"),
+            "--save",
+            "",
+            "--appendonly",
+            "no",
+            "--maxmemory",
+            f"{MEMORY_MIB}mb",
+            "--maxmemory-policy",
+            "noeviction",
         ]
 
     async def _spawn(self) -> None:
@@ -200,7 +215,8 @@ class CounterStore:
             self._missing = True
             _log.error("each worker counts callers alone: %s does not start: %s", program, error)
             return
-        self._own, self._kind = store, "own"
+        self._own = store
+        self._kind = "own"
 
     async def stop(self) -> None:
         """Stop this Valkey, if there is one."""
@@ -234,7 +250,13 @@ class CounterStore:
             }
             subject = Subject(SubjectKind.STORE, self._where)
             severity = Severity.CRITICAL if rejected else Severity.WARNING
-            yield PartFault(ProblemId.LIMITER_DOWN, facts, subject, severity, rejected)
+            yield PartFault(
+                id=ProblemId.LIMITER_DOWN,
+                facts=facts,
+                subject=subject,
+                severity=severity,
+                requests=rejected,
+            )
 
     def status(self, counters: Counters) -> dict[str, Any]:
         """Return the section of the status."""

@@ -99,7 +99,8 @@ class WorkerPool:
 
     def declare(self, apps: Collection[str], complete: bool) -> None:
         """Send the apps that exist without an announcement."""
-        self._setup.apps, self._setup.complete = frozenset(apps), complete
+        self._setup.apps = frozenset(apps)
+        self._setup.complete = complete
         for slot in self.slots:
             slot.changed("apps")
 
@@ -177,7 +178,8 @@ class WorkerPool:
 
     def reload(self, settings: Settings, api: str | None) -> None:
         """Send new settings."""
-        self._setup.settings, self._setup.api = settings, api
+        self._setup.settings = settings
+        self._setup.api = api
         for slot in self.slots:
             slot.send(self._setup.message())
 

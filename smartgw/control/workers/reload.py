@@ -70,7 +70,9 @@ class Reloads:
 
     def accept(self, kept: tuple[str, ...], now: float) -> None:
         """Record that a configuration is in force, but for the settings in `kept`."""
-        self._loaded_at, self._rejected, self._kept = now, "", kept
+        self._loaded_at = now
+        self._rejected = ""
+        self._kept = kept
 
     def reject(self, why: str) -> None:
         """Record that a configuration is invalid. `why` has a line for each error."""

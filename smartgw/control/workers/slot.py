@@ -96,11 +96,13 @@ class Silence:
 
     def begin(self) -> None:
         """Restart the count for a new worker."""
-        self._ticks, self._most = 0, STARTING_TICKS
+        self._ticks = 0
+        self._most = STARTING_TICKS
 
     def heard(self) -> None:
         """Restart the count after a message."""
-        self._ticks, self._most = 0, SILENT_TICKS
+        self._ticks = 0
+        self._most = SILENT_TICKS
 
     def tick(self) -> bool:
         """Count a tick. Return whether the worker counts as stuck."""
@@ -185,9 +187,12 @@ class WorkerConfig:
         if step is DrainStep.RETIRE:
             self.retiring = True
         elif step is DrainStep.STOP:
-            self.accepting, self.stopped = False, True
+            self.accepting = False
+            self.stopped = True
         elif step is DrainStep.RESUME:
-            self.retiring, self.accepting, self.stopped = False, True, False
+            self.retiring = False
+            self.accepting = True
+            self.stopped = False
 
 
 class WorkerSlot:
@@ -358,8 +363,14 @@ class WorkerSlot:
         try:
             with theirs:
                 self._process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-Pm", "smartgw", "worker"),
-                    *("--channel", str(theirs.fileno()), "--parent", str(os.getpid())),
+                    sys.executable,
+                    "-Pm",
+                    "smartgw",
+                    "worker",
+                    "--channel",
+                    str(theirs.fileno()),
+                    "--parent",
+                    str(os.getpid()),
                     *(word for option, fd in fds for word in (option, str(fd))),
                     *(("--json",) if self._setup.as_json else ()),
                     stdin=asyncio.subprocess.DEVNULL,
@@ -498,7 +509,8 @@ class WorkerSlot:
                 traffic = message["traffic"]
                 self.traffic.add(traffic)
                 self.traffic.wrong += traffic.wrong
-                self.memory, self.filling = message["memory"], message["filling"]
+                self.memory = message["memory"]
+                self.filling = message["filling"]
                 self._cpu[0] = message["cpu"]
                 self._answered()
 
@@ -545,7 +557,8 @@ class WorkerSlot:
             total = Counters()
             add(total, self.counted)
             add(total, self.counters, ended=True)
-            self.counted, self.counters = exported(total), None
+            self.counted = exported(total)
+            self.counters = None
         now, before = self._log_lines
         before[0], before[1] = before[0] + now[0], before[1] + now[1]
         now[:] = [0, 0]

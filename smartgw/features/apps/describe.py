@@ -23,7 +23,9 @@ def _criteria(row: Row) -> Iterator[str]:
     if match.clients:
         yield f"client={','.join(match.clients)}"
     for kind, criteria in (
-        *(("header", match.headers), ("cookie", match.cookies), ("query", match.query)),
+        ("header", match.headers),
+        ("cookie", match.cookies),
+        ("query", match.query),
     ):
         for one in criteria:
             named = f"{kind}:{one.name.decode()}"

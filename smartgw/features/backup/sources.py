@@ -98,7 +98,9 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
             files = BundleFolder(directory, settings.identity.seed_file)
             bundle, changes = files.read_files()
             key = files.identity().public_key
-            state = last_desired.read(bundle, changes, HighestSeen(), settings.cluster, key).desired
+            state = last_desired.read(
+                data=bundle, changes=changes, seen=HighestSeen(), cluster=settings.cluster, key=key
+            ).desired
             entries = [
                 KeyValueEntry(
                     key=name,

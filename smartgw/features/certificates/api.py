@@ -213,7 +213,13 @@ class CertificateControl:
             raise ApiError(409, "conflict", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
-        await self._note(call, "certificate.replace", name, _audited(before), _audited(after))
+        await self._note(
+            call,
+            action="certificate.replace",
+            name=name,
+            before=_audited(before),
+            after=_audited(after),
+        )
         return Reply(None, 204)
 
     async def _note(

@@ -33,7 +33,9 @@ class KeyRotation:
 
     def __init__(self, bucket: RecordBucket, vault: Vault, witnesses: Witnesses) -> None:
         self.left: int | None = None
-        self._bucket, self._vault, self._witnesses = bucket, vault, witnesses
+        self._bucket = bucket
+        self._vault = vault
+        self._witnesses = witnesses
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:

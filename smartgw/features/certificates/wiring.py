@@ -58,12 +58,12 @@ class OrderedCertificates:
         self._bus = make_bus(lambda connected: self._bucket.on_bus(connected))
         self._bucket = RecordBucket(
             self._bus,
-            f"_INBOX.smartgw.{own.cluster}.{own.gateway}",
-            BucketKind.CERTS.bucket(own.state.bucket),
-            own.state.replicas,
-            _SELDOM * own.state.reconcile,
-            self._records,
-            self._changed,
+            inbox=f"_INBOX.smartgw.{own.cluster}.{own.gateway}",
+            name=BucketKind.CERTS.bucket(own.state.bucket),
+            replicas=own.state.replicas,
+            reconcile=_SELDOM * own.state.reconcile,
+            records=self._records,
+            on_change=self._changed,
         )
         self._sleeping = SleepingCertificates(self._records.path, vault)
         judge = partial(addresses.public, networks=own.domains.networks)
@@ -78,13 +78,19 @@ class OrderedCertificates:
         )
         proofs = DnsProofs(nameserver, authority, lambda: _updated(settings()))
         authorities = Authorities(settings, self._bucket, vault, time.time)
-        orderer = Orderer(
-            *(settings, authorities, vault, proofs, looks, self._witnesses), time.time
-        )
+        orderer = Orderer(settings, authorities, vault, proofs, looks, self._witnesses, time.time)
         self._windows = RenewalWindows(self._bucket, authorities, self._witnesses, time.time)
         self.orders = CertificateOrders(
-            *(settings, self._bucket, vault, proofs, orderer, self._witnesses),
-            *(self._windows, self._sleeping, desired, brought),
+            settings,
+            self._bucket,
+            vault,
+            proofs,
+            orderer,
+            self._witnesses,
+            self._windows,
+            self._sleeping,
+            desired,
+            brought,
             partial(serve, self._records.path),
         )
 
@@ -148,8 +154,10 @@ def _updated(settings: Settings) -> list[UpdatedZone]:
     """
     return [
         UpdatedZone(
-            *(one.zone.removesuffix("."), split_host_port(one.server)),
-            *(one.key_name, one.key_file.read_text().strip()),
+            one.zone.removesuffix("."),
+            split_host_port(one.server),
+            one.key_name,
+            one.key_file.read_text().strip(),
         )
         for one in settings.certs.dns_updates
     ]

@@ -17,7 +17,7 @@ from smartgw.control.api.fields import Time as Time
 from smartgw.control.api.fields import unix_of as unix_of
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError, parameter
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.routing.clusters.view import Mode
 from smartgw_hosts.ownership.clusters import PATH, ClusterList
 from smartgw_hosts.protocol.ids import check_app_id

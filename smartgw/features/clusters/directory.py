@@ -142,7 +142,11 @@ class DirectoryFollower:
         """Return the metrics of the directory (4.4)."""
         modes = {mode.value: int(mode is self.view.mode) for mode in Mode}
         yield by_label(
-            "smartgw_directory_mode", "1 for the directory's mode.", "mode", modes, "gauge"
+            name="smartgw_directory_mode",
+            help="1 for the directory's mode.",
+            label="mode",
+            values=modes,
+            kind="gauge",
         )
         yield by_label(
             "smartgw_directory_modes_total",

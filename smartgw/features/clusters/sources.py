@@ -111,7 +111,7 @@ class Validator:
         try:
             # Redirects are not followed: who may say which clusters there are, the settings say.
             status, data, age = await fetch(
-                self._url, self._resolver, MAX_BYTES, TIMEOUT, self._tls
+                self._url, self._resolver, most=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
             )
         except TimeoutError:
             return Failure(SourceFault.TIMED_OUT, f"no whole answer within {TIMEOUT:g} s")

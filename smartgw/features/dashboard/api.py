@@ -35,7 +35,7 @@ from smartgw.control.api.resources import first_rows
 from smartgw.control.api.responses import ApiError, add_fields, json_response, or_error, rfc3339
 from smartgw.control.api.rights import allow
 from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.api import desired_of, host_json
 from smartgw.features.apps.api.models import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
@@ -74,7 +74,7 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
     if (what := request.match_info["what"]) != "token":
         caller = await guard.admit(request, Access.SERVICE)
         assert caller is not None
-        allow(caller.rights, Right.READ, None)
+        allow(caller.rights, Right.READ, tenant=None)
         if sign_in.caller(request.headers["Authorization"], time.time()) is not None:
             # Or who has its token once would have one for ever.
             raise ApiError(403, "read_only", "a page opens no other page; run: smartgw page")
@@ -264,11 +264,15 @@ class OverviewApi:
                 wrong.setdefault(problem.name, problem.severity)
         view = None if gateway.directory is None else gateway.directory.view
         table = AppTable(
-            desired_of(gateway),
-            (lambda app_id: None) if view is None else view.owner,
-            *(gateway.watch.hosts, gateway.watch.traffic, wrong),
+            desired=desired_of(gateway),
+            owner=(lambda app_id: None) if view is None else view.owner,
+            hosts=gateway.watch.hosts,
+            traffic=gateway.watch.traffic,
+            wrong=wrong,
         )
-        return Reply(await _first("apps", table.all(), table, asked, table.row))
+        return Reply(
+            await _first(name="apps", rows=table.all(), table=table, asked=asked, make=table.row)
+        )
 
     async def _hosts(self, call: Call) -> Reply:
         asked: HostTablePart = call.query
@@ -280,7 +284,7 @@ class OverviewApi:
         def row(host: HostRecord) -> dict[str, Any]:
             return host_json(host, now, offset, dialled, desired) | table.counts(host)
 
-        return Reply(await _first("hosts", hosts, table, asked, row))
+        return Reply(await _first(name="hosts", rows=hosts, table=table, asked=asked, make=row))
 
     async def _clusters(self, call: Call) -> Reply:
         gateway = self._gateway
@@ -337,7 +341,9 @@ async def _first(
         message = f"sort: must be one of {', '.join(table.columns)}"
         raise ApiError(400, "bad_parameter", message, parameter="sort")
     first, found, total = await first_rows(
-        *(rows, columns[column], asked.limit),
+        rows,
+        columns[column],
+        asked.limit,
         lambda row: not text or table.matches(row, text),
         largest=asked.sort.startswith("-"),
         name=next(iter(table.columns.values())),
@@ -515,7 +521,8 @@ class LiveStreams:
             lasting = hash(_PASSING.sub("", text))
             if lasting != answer.lasting:
                 answer.version += 1
-            answer.text, answer.lasting = text, lasting
+            answer.text = text
+            answer.lasting = lasting
             now = loop.time()
             answer.seconds = now - begun
             answer.due = now + min(_MOST_PAUSE, max(EVERY / 2, _PAUSE * answer.seconds))

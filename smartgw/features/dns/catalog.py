@@ -133,7 +133,8 @@ class Zones:
         self.records = 0
         self.on_undone: Callable[[bytes], None] = lambda _: None
         self._on_change = on_change
-        self._aside, self._vault = aside, vault
+        self._aside = aside
+        self._vault = vault
         self._versions: dict[bytes, Version] = {}
         self._desired = Desired()
         self._due: dict[bytes, None] = {}
@@ -305,7 +306,7 @@ class Zones:
         zone = None
         if before is not None and alike and _is_quick(before, head, contents):
             zone = _followed(before, head, contents)
-        if zone is None and _is_quick(None, head, contents):
+        if zone is None and _is_quick(before=None, head=head, contents=contents):
             zone = _whole(head, contents)
         # The names of a zone are sorted when it is first signed.
         sorts = head.signing is not None and (before is None or before.signed is None)

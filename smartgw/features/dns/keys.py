@@ -46,10 +46,14 @@ class ZoneKeys:
         others: Callable[[], Mapping[str, Sequence[str]]],
         wall: Callable[[], float],
     ) -> None:
-        self.survey, self.wall = survey, wall
+        self.survey = survey
+        self.wall = wall
         self.mismatched: set[bytes] = set()
-        self._store, self._zones, self._aside = store, store.zones, aside
-        self._vault, self._others = vault, others
+        self._store = store
+        self._zones = store.zones
+        self._aside = aside
+        self._vault = vault
+        self._others = others
 
     def signing(self, origin: bytes) -> Signing | None:
         """Return the stored keys of a zone, even if it is not in force."""

@@ -177,7 +177,15 @@ def head_of(members: Mapping[str, Any]) -> ZoneHead:
     named = tuple(map(part_names, places))
     if len({name for place in named for name in place}) != sum(map(len, named)):
         raise ValueError("places: two have the same part")
-    return ZoneHead(_origin(members), serial, records, size, content_of(members), named, signing)
+    return ZoneHead(
+        origin=_origin(members),
+        serial=serial,
+        records=records,
+        size=size,
+        content=content_of(members),
+        places=named,
+        signing=signing,
+    )
 
 
 def part_of(members: Mapping[str, Any]) -> ZonePart:

@@ -48,7 +48,13 @@ class Secondaries:
         self._serves = bool(settings.listen)
         zone_for, turn = self.primary.zone_for, asyncio.Lock()
         self._notifiers = [
-            Notifier(one, to, _source(settings.listen, to[0]), partial(zone_for, one), turn)
+            Notifier(
+                secondary=one,
+                address=to,
+                source=_source(settings.listen, to[0]),
+                zone_of=partial(zone_for, one),
+                turn=turn,
+            )
             for one in self._all
             for to in one.addresses
         ]
@@ -64,7 +70,9 @@ class Secondaries:
 
     async def stop(self) -> None:
         """Stop notifying."""
-        tasks, self._tasks, self._serves = self._tasks, [], False
+        tasks = self._tasks
+        self._tasks = []
+        self._serves = False
         await end(*tasks)
 
     @property
@@ -81,7 +89,9 @@ class Secondaries:
         present = {origin: head_key(origin) in desired.records for origin in origins}
         changed = self.primary.list_zones(present, serial % (1 << 32) or 1)
         self._tell_catalogs(changed if offset == self._offset else self._all)
-        self._offset, self._serial, self._highest = offset, serial, max(serial, self._highest)
+        self._offset = offset
+        self._serial = serial
+        self._highest = max(serial, self._highest)
 
     def follow_zone(self, origin: bytes) -> None:
         """Pass on a version of a zone that has come into force, or its deletion."""
@@ -165,7 +175,8 @@ class Secondaries:
         yield by_label(
             "smartgw_dns_transfers_total",
             "Zone transfers, and refused queries with a TSIG key.",
-            *("outcome", self.primary.counts),
+            "outcome",
+            self.primary.counts,
         )
         sent = sum(one.sent for one in self._notifiers)
         yield counter("smartgw_dns_notifies_total", "NOTIFY messages to secondaries.", sent)
@@ -181,11 +192,15 @@ def _secondary(settings: SecondaryConfig) -> Secondary:
         return read_name(absolute(name)).lower()
 
     return Secondary(
-        *(settings.key_name, tsig_secret(settings.key_file.read_bytes()), settings.algorithm),
+        settings.key_name,
+        secret=tsig_secret(settings.key_file.read_bytes()),
+        algorithm=settings.algorithm,
         # As sockets spell them.
-        tuple((str(ip_address(ip)), port) for ip, port in map(split_host_port, settings.addresses)),
-        None if settings.zones is None else frozenset(map(key, settings.zones)),
-        None if settings.catalog is None else key(settings.catalog),
+        addresses=tuple(
+            (str(ip_address(ip)), port) for ip, port in map(split_host_port, settings.addresses)
+        ),
+        zones=None if settings.zones is None else frozenset(map(key, settings.zones)),
+        catalog=None if settings.catalog is None else key(settings.catalog),
     )
 
 

@@ -77,7 +77,8 @@ class Nameserver:
     ) -> None:
         dns = settings.dns
         self.aside = BackgroundExecutor()
-        self._settings, self._vault = settings, make_vault(settings)
+        self._settings = settings
+        self._vault = make_vault(settings)
         self.zones = Zones(self._changed, self.aside, self._vault)
         self.store = None if durable is None else ZoneStore(durable, self.zones, self.aside)
         self.responder = Responder(_cookie_secret(identity), dns.rate, time.time)

@@ -121,9 +121,9 @@ class ZoneStore:
             zone.serial,
             zone.records,
             packed.size,
-            packed.lead,
-            tuple(names[number] for number in range(packed.count)),
-            signing,
+            content=packed.lead,
+            places=tuple(names[number] for number in range(packed.count)),
+            signing=signing,
         )
         if len(encode(head)) > LARGEST:
             raise EditRefused(Why.ZONE_TOO_LARGE, zone.origin)

@@ -29,7 +29,9 @@ class ZoneSurvey:
         authority: Authority,
         ask_secondaries: Callable[[bytes, str, str], Awaitable[Answers]],
     ) -> None:
-        self._catalog, self._authority, self._ask_secondaries = catalog, authority, ask_secondaries
+        self._catalog = catalog
+        self._authority = authority
+        self._ask_secondaries = ask_secondaries
 
     async def serials(self, zone: Zone) -> tuple[Answers, Answers]:
         """Return the SOA answers of the secondaries, and of the servers in the NS records."""

@@ -36,7 +36,7 @@ from smartgw.control.api.resources import (
     updated_at,
 )
 from smartgw.control.api.responses import ApiError, rfc3339
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState
@@ -149,7 +149,11 @@ class Domains:
         self._gateway = gateway
         self._audit = audit
         self._records = Records(
-            lambda: gateway.durable, audit, RecordKind.DOMAINS, "domain", self._json
+            durable=lambda: gateway.durable,
+            audit=audit,
+            kind=RecordKind.DOMAINS,
+            name="domain",
+            shown=self._json,
         )
         asking: tuple[Bound, ...] = (
             (READ_DOMAIN, self._read),
@@ -464,7 +468,7 @@ def requested_claim(
     token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
     after = life.ask(None if before is None else before.life, now, token, mapped=mapped, held=held)
     if before is None or before.token != after.token or before.state in life.OVER:
-        return DomainClaim(domain, app_id, after.token, after.state, mapped, now, now)
+        return DomainClaim(domain, app_id, after.token, after.state, mapped, since=now, asked=now)
     return replace(before, state=after.state, mapped=after.mapped, since=after.since)
 
 

@@ -189,7 +189,7 @@ def _register(gateways: Sequence[ApiEndpoint], app: str) -> None:
         raise CommandError(
             f"there is no app {app}{known.suggestion(app, announced)}; smartgw apps set {app}"
         )
-    answer = ask_any(gateways, "PUT", path, {}, {"If-None-Match": "*"})[1]
+    answer = ask_any(gateways, method="PUT", path=path, body={}, fields={"If-None-Match": "*"})[1]
     if answer.status != 412:
         done(answer, (200, 201))
 

@@ -30,22 +30,33 @@ def expected(domain: str, app_id: str, token: str, base: str, zone: str) -> tupl
     """Return the records that can prove a domain, the simplest first. One is enough."""
     name = proven_at(domain)
     txt = Expected(
-        *(DomainProof.TXT, "TXT", *_places(proofs.txt_name(domain), zone), proofs.txt_value(token)),
+        DomainProof.TXT,
+        "TXT",
+        *_places(proofs.txt_name(domain), zone),
+        proofs.txt_value(token),
         "proves the domain, wherever its traffic goes",
     )
     delegation = Expected(
-        *(DomainProof.DELEGATION, "CNAME", *_places(proofs.delegation_name(domain), zone)),
+        DomainProof.DELEGATION,
+        "CNAME",
+        *_places(proofs.delegation_name(domain), zone),
         proofs.delegation_target(token, base),
         "proves the domain, and will get its certificates",
     )
     cname = Expected(
-        *(DomainProof.CNAME, "CNAME", *_places(name, zone), proofs.cname_target(token, base)),
+        DomainProof.CNAME,
+        "CNAME",
+        *_places(name, zone),
+        proofs.cname_target(token, base),
         "proves the domain and brings its traffic here",
     )
     file = Expected(
-        *(DomainProof.FILE, "file", "", f"http://{name}{proofs.FILE_FOLDER}{token}"),
-        proofs.file_content(token, app_id),
-        "proves the domain where you cannot change its DNS",
+        proof=DomainProof.FILE,
+        type="file",
+        host="",
+        name=f"http://{name}{proofs.FILE_FOLDER}{token}",
+        value=proofs.file_content(token, app_id),
+        text="proves the domain where you cannot change its DNS",
     )
     # The apex of a zone can have no CNAME beside its other records (RFC 1034 3.6.2).
     found = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)

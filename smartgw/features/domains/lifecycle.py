@@ -73,9 +73,15 @@ def ask(life: Life | None, now: float, token: str, *, mapped: bool, held: bool =
     `token` is for a new claim. `held` is as in `look`.
     """
     if life is None or life.forgotten(now):
-        return Life(ClaimState.PENDING, mapped, now, now, token)
+        return Life(state=ClaimState.PENDING, mapped=mapped, since=now, next_look=now, token=token)
     if life.state in OVER:
-        return Life(ClaimState.PENDING, mapped, now, now, life.token or token)
+        return Life(
+            state=ClaimState.PENDING,
+            mapped=mapped,
+            since=now,
+            next_look=now,
+            token=life.token or token,
+        )
     if not mapped:
         return life
     if life.state is ClaimState.PROVEN and not held:

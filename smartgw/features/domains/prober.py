@@ -95,7 +95,9 @@ class ProofProber:
                 return await self._txt(claim, zones)
             case DomainProof.CNAME:
                 targets = [proofs.cname_target(claim.token, base) for base in self._bases()]
-                return await self._alias(claim, proof, claim.domain, "A", targets, zones)
+                return await self._alias(
+                    claim, proof, name=claim.domain, rdtype="A", targets=targets, zones=zones
+                )
             case DomainProof.DELEGATION:
                 name = proofs.delegation_name(claim.domain)
                 targets = [proofs.delegation_target(claim.token, base) for base in self._bases()]

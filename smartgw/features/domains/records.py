@@ -78,7 +78,9 @@ class DomainClaim:
     @property
     def life(self) -> Life:
         """Return the claim as a `Life`, without the time of its next check."""
-        return Life(self.state, self.mapped, self.since, None, self.token, proof=self.proof)
+        return Life(
+            self.state, self.mapped, self.since, next_look=None, token=self.token, proof=self.proof
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,16 +176,18 @@ def claim_of(members: Mapping[str, Any]) -> DomainClaim:
     proof = members["proof"]
     return DomainClaim(
         domain,
-        check_app_id(members["app_id"]),
-        token,
-        ClaimState(_text(members, "state")),
-        members["mapped"],
-        _time(members, "since"),
-        _time(members, "asked"),
-        None if proof is None else DomainProof(proof),
-        zone,
-        tuple(sorted((check_id("cluster", name), _look(look)) for name, look in looks.items())),
-        members["taken"],
+        app_id=check_app_id(members["app_id"]),
+        token=token,
+        state=ClaimState(_text(members, "state")),
+        mapped=members["mapped"],
+        since=_time(members, "since"),
+        asked=_time(members, "asked"),
+        proof=None if proof is None else DomainProof(proof),
+        zone=zone,
+        looks=tuple(
+            sorted((check_id("cluster", name), _look(look)) for name, look in looks.items())
+        ),
+        taken=members["taken"],
     )
 
 

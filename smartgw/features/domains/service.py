@@ -108,7 +108,8 @@ class DomainWatcher:
         self.looks = dict.fromkeys(ProofVerdict, 0)
         self._durable = durable
         self._prober = prober
-        self._cluster, self._gateway = cluster, gateway
+        self._cluster = cluster
+        self._gateway = gateway
         self._quorum = quorum
         self._wall = wall
         self._watched: dict[str, _Watched] = {}

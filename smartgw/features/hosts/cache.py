@@ -33,7 +33,9 @@ class DiscoveryState:
         self._last_good: LastGood | None = None
         if settings.state.dir is not None:
             self._last_good = LastGood(
-                *(settings.state.dir, settings.cluster, settings.identity.seed_file),
+                settings.state.dir,
+                settings.cluster,
+                settings.identity.seed_file,
                 self.pool.records,
             )
 

@@ -109,11 +109,11 @@ SETTLE: Final = 10.0
 SLICE: Final = 64
 """Hosts that are encoded before the event loop can have the interpreter again."""
 KIND: Final = FileKind(
-    "snapshot",
-    "",
-    FORM.most,
-    "hosts will be known when the bus tells of them",
-    decode,
+    name="snapshot",
+    prefix="",
+    most=FORM.most,
+    lost="hosts will be known when the bus tells of them",
+    decode=decode,
 )
 
 
@@ -236,8 +236,12 @@ class LastGood(SnapshotWriter[Contents]):
 
     def _known(self, record: HostRecord) -> KnownHost:
         described = Description(
-            *(record.address, record.apps, record.key),
-            *(record.weight, record.region, record.version),
+            record.address,
+            record.apps,
+            record.key,
+            record.weight,
+            record.region,
+            record.version,
             http2=record.http2,
         )
         resolved = self._resolver.known(parse_address(record.address).host, record.host_id)

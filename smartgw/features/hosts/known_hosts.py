@@ -37,8 +37,11 @@ class KnownHosts:
         self.drained: set[str] = set()
         self._shared_drains: set[str] = set()
         self.discovery: Discovery | None = None
-        self._state, self._pool, self._dialled = state, state.pool, dialled
-        self._update, self._route = update, route
+        self._state = state
+        self._pool = state.pool
+        self._dialled = dialled
+        self._update = update
+        self._route = route
 
     def all(self) -> Sequence[HostRecord]:
         """Return all hosts with their states, including drained ones."""

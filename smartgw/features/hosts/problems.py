@@ -40,8 +40,10 @@ _GONE: Final = frozenset(
 """The process or its machine does not answer. Which of these shows it is chance."""
 _UNTRUSTED: Final = frozenset(
     {
-        *(str(MessageFault.NOT_ENROLLED), str(MessageFault.WRONG_CLUSTER)),
-        *(str(MessageFault.EXPIRED_ENROLMENT), str(MessageFault.KEY_CHANGED)),
+        str(MessageFault.NOT_ENROLLED),
+        str(MessageFault.WRONG_CLUSTER),
+        str(MessageFault.EXPIRED_ENROLMENT),
+        str(MessageFault.KEY_CHANGED),
     }
 )
 _QUIET: Final = frozenset({"left", "verified", "unverified", "restored"})
@@ -105,7 +107,7 @@ class HostWatch:
                 self._events.note(EventKind.HOST, record.host_id, what)
         for host_id in removed:
             if (before := self._hosts.get(host_id)) is not None:
-                self._replace(host_id, before, None, now)
+                self._replace(host_id, before, after=None, now=now)
 
     def _replace(
         self, host_id: str, before: HostRecord | None, after: HostRecord | None, now: float

@@ -59,14 +59,16 @@ def token_of(members: Mapping[str, Any]) -> EnrolmentToken:
         raise ValueError("ended: must be a number from 0")
     prefix = members["prefix"]
     return EnrolmentToken(
-        check_id("token id", members["token_id"]),
-        check_digest(members["digest"]),
-        check_patterns(tuple(map(check_app_id, apps))),
-        uses,
-        float(expires),
-        check_id("prefix", prefix) if prefix != "" else "",
-        check_id("cluster", members["cluster"]),
-        tuple((check_id("host id", one), PublicKey.parse(str(key))) for one, key in hosts.items()),
+        token_id=check_id("token id", members["token_id"]),
+        digest=check_digest(members["digest"]),
+        apps=check_patterns(tuple(map(check_app_id, apps))),
+        uses=uses,
+        expires=float(expires),
+        prefix=check_id("prefix", prefix) if prefix != "" else "",
+        cluster=check_id("cluster", members["cluster"]),
+        hosts=tuple(
+            (check_id("host id", one), PublicKey.parse(str(key))) for one, key in hosts.items()
+        ),
         ephemeral=ended is not None,
         ended=ended or 0,
     )

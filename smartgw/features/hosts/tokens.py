@@ -140,13 +140,13 @@ def read_join(text: str) -> JoinString:
         if not (isinstance(url, str) and isinstance(token, str) and isinstance(apps, list)):
             raise ValueError
         return JoinString(
-            str(parse_address(url)),
-            PublicKey.parse(pin) if isinstance(pin, str) else None,
-            token,
-            tuple(map(check_app_id, apps)),
-            check_id("prefix", prefix) if prefix else "",
-            check_id("cluster id", cluster) if cluster else "",
-            parse_keys(members.get("other_pins", [])),
+            url=str(parse_address(url)),
+            pin=PublicKey.parse(pin) if isinstance(pin, str) else None,
+            token=token,
+            apps=tuple(map(check_app_id, apps)),
+            prefix=check_id("prefix", prefix) if prefix else "",
+            cluster=check_id("cluster id", cluster) if cluster else "",
+            other_pins=parse_keys(members.get("other_pins", [])),
         )
     except (KeyError, ValueError):
         pass

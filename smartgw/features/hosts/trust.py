@@ -73,7 +73,8 @@ class Trust:
     def follow(self, path: Path | None) -> None:
         """Follow another file. Do nothing if the path is the same."""
         if path != self._path:
-            self._file, self._path = None if path is None else EnrolmentFile(path), path
+            self._file = None if path is None else EnrolmentFile(path)
+            self._path = path
             self._tell()
 
     def enrol(self, stored: Iterable[Enrolment]) -> None:

@@ -247,7 +247,7 @@ class KeysApi:
     def __init__(self, durable: DurableSource, audit: Audit) -> None:
         self._durable = durable
         self._next_scan = 0.0
-        self._keys = Records(durable, audit, RecordKind.KEYS, "key", _key_json)
+        self._keys = Records(durable, audit, kind=RecordKind.KEYS, name="key", shown=_key_json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_KEYS, self._list),
             (CREATE_KEY, self._create),
@@ -376,7 +376,9 @@ def _written(key: ApiKey, call: Call) -> ApiKey:
         scopes=tuple(wanted.scopes),
         models=tuple(wanted.models),
         groups=tuple(wanted.groups),
-        budget=None if budget is None else UnitBudgets(None, budget.caller, budget.day),
+        budget=None
+        if budget is None
+        else UnitBudgets(app=None, caller=budget.caller, day=budget.day),
         expires=None if wanted.expires is None else unix_of(wanted.expires),
         labels=tuple(sorted(wanted.labels.items())),
         tenant=tenant_named(call.service.rights, named) or DEFAULT_TENANT,

@@ -19,8 +19,19 @@ MAX_GROUPS: Final = 100
 _ID_LENGTH: Final = 12
 _MEMBERS = frozenset(
     (
-        *("v", "key_id", "digest", "apps", "scopes", "models", "groups", "budget"),
-        *("expires", "labels", "tenant", "before", "revoked"),
+        "v",
+        "key_id",
+        "digest",
+        "apps",
+        "scopes",
+        "models",
+        "groups",
+        "budget",
+        "expires",
+        "labels",
+        "tenant",
+        "before",
+        "revoked",
     )
 )
 
@@ -64,18 +75,18 @@ def key_of_members(members: Mapping[str, Any]) -> ApiKey:
         check_members(before, frozenset(("digest", "until")))
         before = check_digest(before["digest"]), _time("before", before["until"])
     return ApiKey(
-        check_key_id(members["key_id"]),
-        check_digest(members["digest"]),
-        _patterns(members, "apps"),
-        scopes,
-        _patterns(members, "models"),
-        _texts(members, "groups", MAX_GROUPS),
-        None if budget is None else read_budget(budget),
-        None if members["expires"] is None else _time("expires", members["expires"]),
-        tuple(sorted(labels.items())),
-        check_id("tenant", members["tenant"]),
-        before,
-        None if members["revoked"] is None else _time("revoked", members["revoked"]),
+        key_id=check_key_id(members["key_id"]),
+        digest=check_digest(members["digest"]),
+        apps=_patterns(members, "apps"),
+        scopes=scopes,
+        models=_patterns(members, "models"),
+        groups=_texts(members, "groups", MAX_GROUPS),
+        budget=None if budget is None else read_budget(budget),
+        expires=None if members["expires"] is None else _time("expires", members["expires"]),
+        labels=tuple(sorted(labels.items())),
+        tenant=check_id("tenant", members["tenant"]),
+        before=before,
+        revoked=None if members["revoked"] is None else _time("revoked", members["revoked"]),
     )
 
 

@@ -11,7 +11,7 @@ from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.resources import unavailable
 from smartgw.control.api.responses import ApiError
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.probes.data.nonce import PATH
 from smartgw.features.probes.service import Probes
 

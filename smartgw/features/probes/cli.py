@@ -94,7 +94,9 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
     yield f"{scheme}://{ticket.hostname}:{ticket.port}: {result['state']}"
     rows = [
         (
-            *(one["address"], (one["certificate"] or "-")[:16], one["gateway"] or "-"),
+            one["address"],
+            (one["certificate"] or "-")[:16],
+            one["gateway"] or "-",
             "-" if one["generation"] is None else str(one["generation"]),
         )
         for one in result["seen"]
@@ -112,7 +114,8 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
 def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
-            *(result["hostname"], result["state"]),
+            result["hostname"],
+            result["state"],
             "; ".join(f"{one['finding']}: {one['seen']}" for one in result["findings"][:3])
             or ("-" if result["expected"] else "not looked at yet"),
         )

@@ -34,7 +34,8 @@ async def look(ticket: ProbeTicket, address: str) -> Sighting:
     if ticket.https:
         # Any certificate is taken, to be compared afterwards. The request has no credential.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
     seen, data = Sighting(address), b""
     request = f"GET {PATH}{ticket.nonce} HTTP/1.1\r\nHost: {ticket.hostname}\r\n"
     try:

@@ -62,7 +62,9 @@ class Probes:
     def __init__(
         self, gateway: ProbingGateway, own: LocalDataPlane, tell: Callable[[ProbedGateway], None]
     ) -> None:
-        self._gateway, self._own, self._tell = gateway, own, tell
+        self._gateway = gateway
+        self._own = own
+        self._tell = tell
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
         # A gateway apart has only the public keys of its cluster.

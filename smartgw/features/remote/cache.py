@@ -49,11 +49,13 @@ class KeptBundle(BundleWriter[TakenBundle]):
             files = (data,)
         elif taken.seen.version != before.version:
             files = (*files, data)
-        self._wanted, self._rotated = (files, taken.seen), signer_of(data) != signer_of(files[0])
+        self._wanted = (files, taken.seen)
+        self._rotated = signer_of(data) != signer_of(files[0])
         self.mark_dirty()
 
     def read(self) -> TakenBundle | None:
-        self._wanted, self.heard_at = ((), self._files.seen()), self._files.marked_at()
+        self._wanted = ((), self._files.seen())
+        self.heard_at = self._files.marked_at()
         return self._files.load(self._decode)
 
     def _decode(self, bundle: bytes, differences: bytes, seen: HighestSeen) -> TakenBundle:

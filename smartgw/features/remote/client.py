@@ -47,7 +47,8 @@ class SourceClient:
     def __init__(self, settings: Settings) -> None:
         state = settings.state
         assert state.token_file is not None, "the settings name it"
-        self._urls, self._token_file = [*state.sources], state.token_file
+        self._urls = [*state.sources]
+        self._token_file = state.token_file
         self._path = f"/api/v3/gateways/{settings.gateway}"
         tls = ssl.create_default_context(cafile=state.tls_ca)
         self._prover: CertificateProver | None = None
@@ -80,7 +81,7 @@ class SourceClient:
 
     async def poll(self, query: Mapping[str, str | int]) -> SourceAnswer:
         """Wait for the next bundle. Raises SourceAway."""
-        return await self._ask("bundle", query, None)
+        return await self._ask("bundle", query, body=None)
 
     async def report(self, report: bytes) -> None:
         """Send a report in JSON. Raises SourceAway."""

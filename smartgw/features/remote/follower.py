@@ -48,9 +48,13 @@ class BundleFollower:
         self.fault = "no source has answered yet"
         self.refusal: ReportedRefusal | None = None
         self.counters: Counter[str] = Counter()
-        self._client, self._addressee, self._kept = client, addressee, kept
-        self._on_change, self._on_refusal = on_change, on_refusal
-        self._taken, self._seen = TakenBundle(), HighestSeen()
+        self._client = client
+        self._addressee = addressee
+        self._kept = kept
+        self._on_change = on_change
+        self._on_refusal = on_refusal
+        self._taken = TakenBundle()
+        self._seen = HighestSeen()
         self._heard_at: float | None = None
         self._aside = BackgroundExecutor()
         self._log = RateLimitedLogger(60.0, _log)
@@ -84,7 +88,8 @@ class BundleFollower:
         taken, self._seen = await self._kept.restore(), self._kept.seen
         if taken is None:
             return None
-        self._taken, self._heard_at = taken, self._kept.heard_at
+        self._taken = taken
+        self._heard_at = self._kept.heard_at
         return taken.desired
 
     async def run(self) -> None:
@@ -137,7 +142,10 @@ class BundleFollower:
                 detail=refused.detail[:256],
             )
             raise
-        self._taken, self._seen, self.refusal, self.loaded = taken, taken.seen, None, True
+        self._taken = taken
+        self._seen = taken.seen
+        self.refusal = None
+        self.loaded = True
         self.counters["changes"] += bool(taken.difference)
         self.counters["received_bytes"] += len(answer.data)
         if self._kept is not None:
@@ -146,7 +154,8 @@ class BundleFollower:
         self._on_change(taken.desired, taken.difference)
 
     def _heard(self, answer: SourceAnswer) -> None:
-        self.fault, self._heard_at = "", time.time() - answer.age
+        self.fault = ""
+        self._heard_at = time.time() - answer.age
         if self._kept is not None:
             self._kept.heard_at = self._heard_at
 

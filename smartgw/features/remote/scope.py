@@ -41,7 +41,8 @@ class Portion:
     def __init__(self, cluster: str, tenants: Collection[str]) -> None:
         self.values: dict[str, bytes] = {}
         self.checksums = Checksums()
-        self._cluster, self._tenants = cluster, frozenset(tenants)
+        self._cluster = cluster
+        self._tenants = frozenset(tenants)
         self._desired = Desired()
         self._apps: set[str] = set()
         self._with_app: defaultdict[str, set[str]] = defaultdict(set)

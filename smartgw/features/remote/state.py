@@ -44,10 +44,15 @@ class ApartState(FollowedState):
         )
         self._client = SourceClient(settings)
         self._follower = BundleFollower(
-            self._client, addressee, kept, self._changed, lambda: acceptance.on_report()
+            self._client,
+            addressee,
+            kept,
+            on_change=self._changed,
+            on_refusal=lambda: acceptance.on_report(),
         )
         super().__init__(self._follower, kept)
-        self._acceptance, self._on_loaded = acceptance, on_loaded
+        self._acceptance = acceptance
+        self._on_loaded = on_loaded
         self._begun = False
         self._report: GatewayReport | None = None
         self._due = asyncio.Event()

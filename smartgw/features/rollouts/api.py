@@ -24,7 +24,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, rfc3339
 from smartgw.control.api.rights import need, unknown
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.events import named
 from smartgw.features.changes.api.document import name_of, pointer_to
 from smartgw.features.dns.records import is_inventory
@@ -152,7 +152,8 @@ class RolloutsApi:
     """The operations are in `bounds`."""
 
     def __init__(self, gateway: GatewayView, audit: Audit) -> None:
-        self._gateway, self._audit = gateway, audit
+        self._gateway = gateway
+        self._audit = audit
         self.bounds: tuple[Bound, ...] = (
             (LIST, self._list),
             (SHOW, self._show),

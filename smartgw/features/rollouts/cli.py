@@ -203,7 +203,9 @@ def _lines(rollout: Shown) -> Iterator[str]:
             yield from beside(f"  {name:<10} ", text)
     rows = [
         (
-            *(one["gateway"], str(one["wave"]), f"{one['callers']} %"),
+            one["gateway"],
+            str(one["wave"]),
+            f"{one['callers']} %",
             ": ".join(filter(None, (one["answer"], one["refusal"]))),
         )
         for one in rollout["gateways"]
@@ -234,8 +236,11 @@ def _records(rollout: Shown, most: int) -> str:
 def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
     rows = [
         (
-            *(one["id"], one["state"], f"{one['wave']} of {one['waves']}"),
-            *(one["created_at"][:16].replace("T", " "), _records(one, 1)),
+            one["id"],
+            one["state"],
+            f"{one['wave']} of {one['waves']}",
+            one["created_at"][:16].replace("T", " "),
+            _records(one, 1),
         )
         for one in rollouts
     ]

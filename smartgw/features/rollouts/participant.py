@@ -40,7 +40,10 @@ class Participant:
     def __init__(
         self, name: str, acceptance: Acceptance, plane: TrialPlane, history: TrafficHistory
     ) -> None:
-        self._name, self._acceptance, self._plane, self._history = name, acceptance, plane, history
+        self._name = name
+        self._acceptance = acceptance
+        self._plane = plane
+        self._history = history
         self._trials: list[Trial] = []
         self._answers: dict[str, ReportedRollout] = {}
         self._counts: dict[SideKey, SideCount] = {}
@@ -132,8 +135,10 @@ def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Tr
         # Rules that could do harm reach no process of a gateway outside the waves.
         known = [replace(one, rules=None) for one in known]
     return Trial(
-        *(rollout.id, rollout.progress.step, share),
-        tuple(one for one in known if isinstance(one, AppUpdate)),
-        tuple(app_id for app_id, one in updates.items() if one is None),
-        next((one for one in known if isinstance(one, PlatformUpdate)), None),
+        rollout_id=rollout.id,
+        step=rollout.progress.step,
+        share=share,
+        apps=tuple(one for one in known if isinstance(one, AppUpdate)),
+        gone=tuple(app_id for app_id, one in updates.items() if one is None),
+        platform=next((one for one in known if isinstance(one, PlatformUpdate)), None),
     )

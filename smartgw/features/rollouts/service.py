@@ -67,7 +67,8 @@ class Rollouts:
         audit: Callable[[str, Mapping[str, Any]], None],
     ) -> None:
         settings, watch = gateway.settings, gateway.watch
-        self._gateway, self._audit = gateway, audit
+        self._gateway = gateway
+        self._audit = audit
         self._name = f"{settings.cluster}/{settings.gateway}"
         self.hearing = Hearing(self._name, time.monotonic())
         self.lease: LeaderLease | None = None
@@ -77,7 +78,8 @@ class Rollouts:
         self._known: dict[str, Rollout] = {}
         self._apps: frozenset[str] = frozenset()
         self._authorized_at: dict[str, int] = {}
-        self._changed, self._active = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._active = asyncio.Event()
         self._following = asyncio.Lock()
         self._warn = RateLimitedLogger(60.0, _log)
         self._tasks = [asyncio.create_task(self._take_part(), name="rollouts")]

@@ -192,12 +192,12 @@ def read_gateway(members: Mapping[str, Any]) -> GatewayApart:
         for name in ("before", "cert_sha256")
     )
     return GatewayApart(
-        check_id("gateway id", members["gateway"]),
-        _ids(members, "tenants"),
-        _text(members, "digest", DIGEST_PATTERN),
-        before,
-        _number(members, "until", range(1 << 37)),
-        certificate,
+        gateway=check_id("gateway id", members["gateway"]),
+        tenants=_ids(members, "tenants"),
+        digest=_text(members, "digest", DIGEST_PATTERN),
+        before=before,
+        until=_number(members, "until", range(1 << 37)),
+        cert_sha256=certificate,
     )
 
 

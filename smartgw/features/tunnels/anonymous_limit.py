@@ -61,14 +61,16 @@ class StrangerLimit:
         """Record the result of an opening that was not refused by `wait`."""
         if good:
             if (known := self._callers.get(caller)) is not None:
-                known.failures, known.refused_until = 0, float("-inf")
+                known.failures = 0
+                known.refused_until = float("-inf")
             return
         one = self._caller(caller)
         if self._failures <= 0 or now < one.refused_until - _ROUNDING:
             return
         one.failures += 1
         if one.failures >= self._failures:
-            one.failures, one.refused_until = 0, now + SECONDS
+            one.failures = 0
+            one.refused_until = now + SECONDS
 
     def _caller(self, caller: str) -> _Caller:
         one = self._callers.get(caller)

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.tunnels.key_rotation import PinState
 
 MAX_LISTED: Final = 1000

@@ -104,8 +104,24 @@ class TunnelledHosts:
         It counts as healthy for `timeout` seconds, within which it should dial this one.
         """
         host_id, boot, said = known.host_id, known.boot, known.description
-        claims = Message(MessageKind.ANNOUNCE, host_id, boot, 0, 0, said)
-        opening = TunnelOpening(claims, said, "", "", None, None, b"", b"")
+        claims = Message(
+            kind=MessageKind.ANNOUNCE,
+            host_id=host_id,
+            boot=boot,
+            sequence=0,
+            time_ms=0,
+            description=said,
+        )
+        opening = TunnelOpening(
+            claims,
+            description=said,
+            cluster="",
+            nonce="",
+            token=None,
+            resets=None,
+            signed=b"",
+            signature=b"",
+        )
         host = self._host(opening, now)
         host.lost_at = now
         host.expected_until = now + timeout
@@ -122,8 +138,18 @@ class TunnelledHosts:
         host = self._hosts.get(claims.host_id)
         if host is None:
             record = HostRecord(
-                *(claims.host_id, claims.boot, said.address, said.key, (), (), said.weight),
-                *(said.region, said.version, HostState.PROVISIONAL, "unverified", now),
+                claims.host_id,
+                claims.boot,
+                said.address,
+                said.key,
+                apps=(),
+                refused_apps=(),
+                weight=said.weight,
+                region=said.region,
+                version=said.version,
+                state=HostState.PROVISIONAL,
+                reason="unverified",
+                since=now,
             )
             host = self._hosts[claims.host_id] = _Host(opening, record)
         return host

@@ -415,8 +415,12 @@ class HostTunnels:
         self._remember_pins(claims.host_id, described.key)
         self._look()
         return AdmittedTunnel(
-            *(claims.host_id, described.key, claims.boot, described.weight),
-            *(opening.resets, described.http2),
+            claims.host_id,
+            described.key,
+            claims.boot,
+            described.weight,
+            opening.resets,
+            described.http2,
             holder=holder,
             app_url=self._app_url(grant, described.apps),
         )

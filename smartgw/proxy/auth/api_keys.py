@@ -59,7 +59,8 @@ class ApiKey:
     def consumer(self) -> Consumer:
         """Who calls with this key."""
         return Consumer(
-            *(ConsumerKind.KEY, self.key_id),
+            ConsumerKind.KEY,
+            self.key_id,
             groups=frozenset(self.groups),
             models=self.models,
             budget=self.budget,

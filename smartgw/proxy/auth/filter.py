@@ -262,7 +262,13 @@ class Authenticator:
     ) -> _ValidText | CallerRefusal:
         """Judge the text of a key. The log names who has the right one, even if it is refused."""
         known = self._keys.get(id_in(text) or "")
-        refusal = judge_key(text, None if known is None else known[0], app_id, tenant, time.time())
+        refusal = judge_key(
+            text,
+            key=None if known is None else known[0],
+            app_id=app_id,
+            tenant=tenant,
+            now=time.time(),
+        )
         if known is None or refusal == _UNAUTHORIZED:
             return _UNAUTHORIZED
         key, exchange.consumer = known

@@ -223,7 +223,13 @@ def identity_of(caller: Caller, role: str = "") -> Consumer:
     """Return whom a verified caller or session token identifies. This grants no access."""
     if caller.role is Role.SESSION:
         return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
-    return Consumer(ConsumerKind.TOKEN, caller.subject, caller.issuer, role, caller.roles)
+    return Consumer(
+        kind=ConsumerKind.TOKEN,
+        name=caller.subject,
+        issuer=caller.issuer,
+        role=role,
+        groups=caller.roles,
+    )
 
 
 def _verified(token: str, algorithm: str, key: IssuerKey) -> bytes | None:
@@ -262,7 +268,15 @@ def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) 
         rights = rights_of(claims, issuer.may) if role is Role.SERVICE else UNBOUNDED
     except ValueError:
         return Refusal.BAD_CLAIMS
-    return Caller(role, issuer.name, str(subject), str(session_id), roles, expires + skew, rights)
+    return Caller(
+        role,
+        issuer=issuer.name,
+        subject=str(subject),
+        session_id=str(session_id),
+        roles=roles,
+        ends=expires + skew,
+        rights=rights,
+    )
 
 
 def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:

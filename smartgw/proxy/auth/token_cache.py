@@ -95,11 +95,21 @@ class AppTokens:
 
     def configure(self, issuers: "Sequence[IssuerConfig]", skew: float) -> None:
         """Apply settings. Unchanged issuers keep their keys."""
-        before, self._issuers, self._skew = self._issuers, {}, skew
+        before = self._issuers
+        self._issuers = {}
+        self._skew = skew
         self._verified.clear()
         for one in issuers:
             roles = frozenset(map(Role, one.roles))
-            made = _KnownIssuer(Issuer(one.issuer, one.audience, roles, NO_KEYS, one.role_claim))
+            made = _KnownIssuer(
+                Issuer(
+                    name=one.issuer,
+                    audience=one.audience,
+                    roles=roles,
+                    keys=NO_KEYS,
+                    role_claim=one.role_claim,
+                )
+            )
             if one.issuer in before:
                 self._take(made, before[one.issuer].content)
             self._issuers[one.issuer] = made
@@ -166,7 +176,9 @@ class AppTokens:
         consumer = verdict.consumer
         if consumer is None or verdict.terms is not terms or verdict.optional != optional:
             consumer = consumer_of(verdict.caller, terms, optional=optional)
-            verdict.terms, verdict.optional, verdict.consumer = terms, optional, consumer
+            verdict.terms = terms
+            verdict.optional = optional
+            verdict.consumer = consumer
         if isinstance(consumer, CallerRefusal):
             if consumer.reason is Reason.NOT_ALLOWED:
                 # As with a valid key, the access log and usage reports name who was rejected.

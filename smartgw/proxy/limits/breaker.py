@@ -83,7 +83,8 @@ class StoreBreaker:
         """Close the breaker after a successful trial."""
         if self.missed:
             self.doubt(now)
-        self.closed, self.missed = True, False
+        self.closed = True
+        self.missed = False
         self._delay = _FIRST
         self.since = now
 

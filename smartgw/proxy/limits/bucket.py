@@ -31,13 +31,15 @@ class UnitBucket:
         """Refill up to now, by the present capacity. A clock that was set back refills nothing."""
         if limit != self._limit:
             # Compiled code takes 800 instructions to multiply large numbers.
-            self._limit, self._capacity = limit, limit * REFILL_MS
+            self._limit = limit
+            self._capacity = limit * REFILL_MS
             self._most = MOST_OWED * self._capacity
         at = now // 1_000
         parts = min(self._parts, self._most)
         if at > self._at:
             parts = max(0, parts - (at - self._at) * limit)
-        self._parts, self._at = parts, at
+        self._parts = parts
+        self._at = at
 
     def add(self, units: int) -> None:
         """Take units, or give some back. The bucket must be settled."""

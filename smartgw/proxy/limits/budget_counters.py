@@ -96,7 +96,7 @@ class BudgetCounters(SharedCounters):
 
     def correct(self, checks: Sequence[Check], tenant: str) -> None:
         """Correct an earlier charge. During an outage, the correction waits in the queue."""
-        self._enqueue(checks, ignore_answer, None, tenant)
+        self._enqueue(checks, ignore_answer, context=None, tenant=tenant)
 
     def _charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
         if charge.then is not None:

@@ -105,7 +105,9 @@ class Limits:
     def configure(self, settings: "Settings") -> None:
         """Apply other limits. Existing counts stay."""
         rates = settings.rates
-        self._app, self._unknown, self._own = rates.requests, rates.unknown, rates.own
+        self._app = rates.requests
+        self._unknown = rates.unknown
+        self._own = rates.own
         self._proofs = rates.services
 
     def start(self, store: SharedCounters | None) -> None:
@@ -345,7 +347,9 @@ class Limits:
     ) -> None:
         """Handle the store's answer, or its absence."""
         try:
-            self._go_on(asked[0], asked[1], asked[2], wait, results)
+            self._go_on(
+                exchange=asked[0], place=asked[1], units=asked[2], wait=wait, results=results
+            )
         except Exception as error:
             self._handler.crashed(asked[0], error)
 

@@ -244,7 +244,8 @@ class SharedCounters:
         self.breaker.open(fault, self._loop.time())
         self._record(fault)
         left = (self._under_way or []) + self._queue
-        self._under_way, self._queue = None, []
+        self._under_way = None
+        self._queue = []
         self._queued = FairShare()
         if connection is not None:
             connection.on_lost = None

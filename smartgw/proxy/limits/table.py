@@ -132,7 +132,9 @@ class Table:
         self._since = now
         # Nobody tidied, if there are any left: rather now than never.
         self._quota.remove(self.tenant, len(self._going))
-        self._going, self._before, self._young = self._before, self._young, {}
+        self._going = self._before
+        self._before = self._young
+        self._young = {}
         if self._slots and now - self._overflowed_at >= self.span.length + self.span.cell:
             self._overflow_quota.remove(self.tenant, self._slots)
             self._shared.clear()

@@ -201,7 +201,8 @@ class Quota:
         """Start a new day if necessary. A clock that was set back starts none."""
         day = now // DAY
         if day > self.day:
-            self.day, self.used = day, 0
+            self.day = day
+            self.used = 0
 
     def wait(self, now: int, units: int, limit: int) -> int:
         """Return the time until these units fit, 0 if they fit now, or NEVER."""

@@ -22,8 +22,13 @@ _TEXT: Final = re.compile(
 # signed, or it has a secret that its compressed length could tell (BREACH).
 _EXCLUDING: Final = frozenset(
     (
-        *(b"content-encoding", b"content-range", b"set-cookie"),
-        *(b"content-md5", b"digest", b"content-digest", b"repr-digest"),
+        b"content-encoding",
+        b"content-range",
+        b"set-cookie",
+        b"content-md5",
+        b"digest",
+        b"content-digest",
+        b"repr-digest",
     )
 )
 _VARY: Final = b"Vary: Accept-Encoding"

@@ -34,9 +34,15 @@ _NAME: Final = b"smartgw-login"
 # prefer X-Original-*, which a trusted proxy may pass on from a client.
 _NOT_SENT: Final = frozenset(
     (
-        *(b"host", b"content-length", b"content-type", b"content-encoding"),
-        *(b"x-forwarded-method", b"x-forwarded-uri", b"via"),
-        *(b"x-original-method", b"x-original-url"),
+        b"host",
+        b"content-length",
+        b"content-type",
+        b"content-encoding",
+        b"x-forwarded-method",
+        b"x-forwarded-uri",
+        b"via",
+        b"x-original-method",
+        b"x-original-url",
     )
 )
 _PROXY_CHALLENGES: Final = (b"proxy-authenticate", b"proxy-authentication-info")

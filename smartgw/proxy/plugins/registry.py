@@ -60,7 +60,15 @@ def read_plugin(
         message = f"there is no plugin {shown(name)}; there are {', '.join(PLUGINS)}"
         raise RulesRefused(RulesFault(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
-    form = PluginForm(name, settings, f"{pointer}/{name}", entry, variables, reveal, strict)
+    form = PluginForm(
+        name,
+        value=settings,
+        place=f"{pointer}/{name}",
+        entry=entry,
+        variables=variables,
+        reveal=reveal,
+        strict=strict,
+    )
     plugin = PLUGINS[name](form)
     form.end()
     if not form.faults and form.secrets != len(secrets_in(entry.encode())):

@@ -188,7 +188,9 @@ class PluginRunner:
         if not routed.added and not _respond(routed):
             return True
         response = PluginResponse(head.status, head.lines, head.length, len(routed.plugins))
-        response.head, response.parts, response.done = head, [payload], done
+        response.head = head
+        response.parts = [payload]
+        response.done = done
         if not self._begin_back(exchange, routed, response):
             return False
         self.apply(routed, response)

@@ -330,7 +330,8 @@ class LocalDataPlane:
 
     def declare(self, apps: Collection[str], complete: bool) -> None:
         """Set the apps that exist without an announcement."""
-        self._apps, self._complete = apps, complete
+        self._apps = apps
+        self._complete = complete
         # What is being taken in is not unknown.
         caught_up = self.snapshot.complete or (self._registering is None and self.changes.idle)
         self._publish(self._table.declare(apps, complete and caught_up))
@@ -465,8 +466,14 @@ class LocalDataPlane:
             from smartgw.features.tunnels.data.accept import Tunnels
 
             self._tunnels = Tunnels(
-                *(self._settings, self._proxy, self.pools, self._bounds),
-                *(self._place_id, self._places, control, self._listening.step_aside),
+                self._settings,
+                self._proxy,
+                self.pools,
+                self._bounds,
+                self._place_id,
+                self._places,
+                control,
+                self._listening.step_aside,
             )
             self._tunnels.follow_keys(self._router.view.own_keys)
         return self._tunnels
@@ -596,8 +603,10 @@ class LocalDataPlane:
     def _bound(self, settings: Settings) -> None:
         # One object that all connections look at.
         limits, bounds = settings.limits, self._bounds
-        bounds.head, bounds.fields = limits.head_bytes, limits.fields
-        bounds.field_line, bounds.target = limits.field_line_bytes, limits.target_bytes
+        bounds.head = limits.head_bytes
+        bounds.fields = limits.fields
+        bounds.field_line = limits.field_line_bytes
+        bounds.target = limits.target_bytes
 
 
 def _trial_watcher(app_id: str, rollout_id: str) -> str:
@@ -619,7 +628,11 @@ def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
 
 
 def _own_vhost(api: str | None) -> VirtualHost | None:
-    return None if api is None else VirtualHost("", (HostEntry("api", UNIX + api, None, 1),))
+    return (
+        None
+        if api is None
+        else VirtualHost("", (HostEntry("api", UNIX + api, key=None, weight=1),))
+    )
 
 
 def _shortest(settings: Settings) -> float:

@@ -96,7 +96,8 @@ class Drain:
         steps: list[DrainStep] = []
         if self.phase is Phase.UNREADY and now >= self._deadline:
             self.phase = Phase.DRAINING
-            self._stopped_at, self._deadline = now, now + self._times.drain
+            self._stopped_at = now
+            self._deadline = now + self._times.drain
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
             last = self._stopped_at + max(self._times.drain, self._times.drain_streams)
@@ -106,7 +107,8 @@ class Drain:
                 self.phase = Phase.DRAINED
                 steps.append(DrainStep.CUT)
             elif now >= self._deadline:
-                self.phase, self._deadline = Phase.LEAVING, last
+                self.phase = Phase.LEAVING
+                self._deadline = last
                 steps.append(DrainStep.CUT_SHORT)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
                 LEAVING_SECONDS, self._times.drain / 5

@@ -216,13 +216,13 @@ class Worker:
         self._data_plane = LocalDataPlane(
             settings,
             self._listeners,
-            message["own"],
-            message["api"],
-            lambda host_id: self._send({"type": "suspect", "host": host_id}),
-            lambda: self._send({"type": "stale"}),
-            message["place"],
-            self,
-            self,
+            own=message["own"],
+            api=message["api"],
+            on_suspect=lambda host_id: self._send({"type": "suspect", "host": host_id}),
+            on_stale=lambda: self._send({"type": "stale"}),
+            place_id=message["place"],
+            control=self,
+            issuers=self,
         )
         self._data_plane.tell_places(message["places"])
         self._data_plane.start()

@@ -34,9 +34,18 @@ def _parts(value: Any) -> tuple[type, tuple[object, ...]]:
 
 # Objects of compiled classes can only be pickled with this.
 _COMPILED = (
-    *(AppPolicy, Sticky, HostCounts, TrafficCounts, Histogram),
-    *(AppTerms, IssuerRule, LlmTerms, TokenWeights, UnitBudgets),
-    *(host_messages.Description, host_messages.Message),
+    AppPolicy,
+    Sticky,
+    HostCounts,
+    TrafficCounts,
+    Histogram,
+    AppTerms,
+    IssuerRule,
+    LlmTerms,
+    TokenWeights,
+    UnitBudgets,
+    host_messages.Description,
+    host_messages.Message,
 )
 for _compiled in _COMPILED:
     copyreg.pickle(_compiled, _parts)

@@ -40,8 +40,11 @@ OURS: Final = frozenset((Reason.OVERLOADED, Reason.NO_UPSTREAM, Reason.SATURATED
 """Reasons on this side of a connection to a peer, unless the peer reports them."""
 NOBODY: Final = frozenset(
     (
-        *(Reason.NO_UPSTREAM, Reason.SATURATED, Reason.CONNECT_TIMEOUT),
-        *(Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNPROVEN),
+        Reason.NO_UPSTREAM,
+        Reason.SATURATED,
+        Reason.CONNECT_TIMEOUT,
+        Reason.UPSTREAM_REFUSED,
+        Reason.UPSTREAM_UNPROVEN,
     )
 )
 """Reasons of a peer's gateway that mean that no host there takes the request."""

@@ -69,8 +69,11 @@ class NextAction(Enum):
 
 
 _FAILURE = (
-    *(Outcome.NOTHING, Outcome.REFUSED, Outcome.BROKEN),
-    *(Outcome.SILENT, Outcome.TIMED_OUT),
+    Outcome.NOTHING,
+    Outcome.REFUSED,
+    Outcome.BROKEN,
+    Outcome.SILENT,
+    Outcome.TIMED_OUT,
 )
 _IS_AN_ANSWER = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
 _NOBODY_IS_ASKED = {Outcome.SUSPENDED: NextAction.RETURN}
@@ -310,7 +313,8 @@ class Failover:
         """Return a copy for `explain`. Changes to it do not affect requests."""
         other = Failover()
         other._breakers = copy.deepcopy(self._breakers)
-        other._orders, other._ordered = dict(self._orders), self._ordered
+        other._orders = dict(self._orders)
+        other._ordered = self._ordered
         return other
 
     def aside(self) -> tuple[str, ...]:

@@ -37,7 +37,7 @@ class ForwardStatus:
     declined: bool = False
 
 
-NOTHING = ForwardStatus(None, b"", False)
+NOTHING = ForwardStatus(failed=None, sent=b"", other_epoch=False)
 _ENDS_LINK = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
 
 

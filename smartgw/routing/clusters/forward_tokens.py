@@ -415,8 +415,12 @@ def _who(client: str, audience: str, app_id: str) -> bytes:
     mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
     packed, receiver, app = (mapped or ip).packed, audience.encode(), app_id.encode()
     return b"%c%b%c%b%b%b" % (
-        *(len(packed), packed, len(receiver), receiver),
-        *(len(app).to_bytes(2, "big"), app),
+        len(packed),
+        packed,
+        len(receiver),
+        receiver,
+        len(app).to_bytes(2, "big"),
+        app,
     )
 
 

@@ -38,7 +38,7 @@ def tenant_refusal(
         return None if https else permitted(ip, port, host_networks, gateways)
     fault: str | None = f"plain HTTP to {ip} is not allowed"
     if https:
-        fault = outside(ip, port, (), gateways, external_networks)
+        fault = outside(ip, port, networks=(), own=gateways, allowed=external_networks)
     # Hosts can have public addresses too. A default route does not say where the hosts are.
     if fault is None and any(ip_address(ip) in one for one in host_networks if one.prefixlen):
         fault = f"{ip} is inside host_networks"

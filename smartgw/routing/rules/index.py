@@ -196,8 +196,14 @@ def _rank(row: Row) -> _Rank:
     path.append((2, 0) if match.path.whole else (3, 0))
     named = len(match.headers) + len(match.cookies)
     return (
-        *(-row.route.priority, path, _name_rank(row.host), _name_rank(row.sni)),
-        *(not match.clients, -named, -len(match.query), not match.methods),
+        -row.route.priority,
+        path,
+        _name_rank(row.host),
+        _name_rank(row.sni),
+        not match.clients,
+        -named,
+        -len(match.query),
+        not match.methods,
     )
 
 

@@ -145,13 +145,13 @@ class _RouteReader:
                 form.value(member)
                 form.refuse(member, f'belongs into match; write match: [{{"{member}": ...}}]')
         route = Route(
-            name if isinstance(name, str) else "",
-            tuple(matches) or (_ALL,),
-            form.number("priority", -MAX_PRIORITY, MAX_PRIORITY, 0),
-            self._to(form),
-            form.flag("strip_path"),
-            preserve if "preserve_host" in form else None,
-            read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
+            name=name if isinstance(name, str) else "",
+            matches=tuple(matches) or (_ALL,),
+            priority=form.number("priority", -MAX_PRIORITY, MAX_PRIORITY, 0),
+            to=self._to(form),
+            strip_path=form.flag("strip_path"),
+            preserve_host=preserve if "preserve_host" in form else None,
+            plugins=read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
         )
         form.end()
         return route
@@ -187,13 +187,13 @@ class _RouteReader:
                 path = read_pattern(form, kind, text)
         match = RouteMatch(
             path,
-            _methods(form),
-            self._hostnames(form, "hosts"),
-            self._hostnames(form, "sni"),
-            self._headers(form),
-            _criteria(form, "cookies", self._readers.strict),
-            _criteria(form, "query", self._readers.strict),
-            _clients(form),
+            methods=_methods(form),
+            hosts=self._hostnames(form, "hosts"),
+            sni=self._hostnames(form, "sni"),
+            headers=self._headers(form),
+            cookies=_criteria(form, "cookies", self._readers.strict),
+            query=_criteria(form, "query", self._readers.strict),
+            clients=_clients(form),
         )
         form.end()
         return match

@@ -50,8 +50,19 @@ class PluginResponse:
     """
 
     __slots__ = (
-        *("body", "close", "done", "encoder", "end", "head", "left", "length", "lines", "parts"),
-        *("reason", "status", "told"),
+        "body",
+        "close",
+        "done",
+        "encoder",
+        "end",
+        "head",
+        "left",
+        "length",
+        "lines",
+        "parts",
+        "reason",
+        "status",
+        "told",
     )
 
     def __init__(
@@ -94,8 +105,17 @@ class DeployedCall:
     """
 
     __slots__ = (
-        *("app_id", "catalogue_id", "deployment_id", "lines", "link_line", "model", "others"),
-        *("cache_salt", "local", "remote", "skipped"),
+        "app_id",
+        "cache_salt",
+        "catalogue_id",
+        "deployment_id",
+        "lines",
+        "link_line",
+        "local",
+        "model",
+        "others",
+        "remote",
+        "skipped",
     )
 
     def __init__(
@@ -155,10 +175,31 @@ class Routed:
     """
 
     __slots__ = (
-        *("added", "allow", "answer", "caller", "encoder", "found", "left", "most", "next_plugin"),
-        *("deployed", "guarded", "guarded_in_response", "withheld"),
-        *("charged_app", "operation", "public_cors", "user", "login_failed"),
-        *("plugins", "received", "seconds", "target", "told", "held", "upstream"),
+        "added",
+        "allow",
+        "answer",
+        "caller",
+        "charged_app",
+        "deployed",
+        "encoder",
+        "found",
+        "guarded",
+        "guarded_in_response",
+        "held",
+        "left",
+        "login_failed",
+        "most",
+        "next_plugin",
+        "operation",
+        "plugins",
+        "public_cors",
+        "received",
+        "seconds",
+        "target",
+        "told",
+        "upstream",
+        "user",
+        "withheld",
     )
 
     def __init__(self, found: FoundRoute | None, plugins: Sequence[PluginEntry]) -> None:

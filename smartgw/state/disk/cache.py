@@ -166,7 +166,8 @@ class LastDesired(BundleWriter[Decisions]):
         desired: Callable[[], Desired],
     ) -> None:
         super().__init__(folder, seed_file)
-        self._scope, self._desired = scope, desired
+        self._scope = scope
+        self._desired = desired
         self._kept: Desired | None = None
         self._room = 0
 
@@ -203,7 +204,7 @@ class LastDesired(BundleWriter[Decisions]):
             bundle = bundle_of(desired, self._scope, wall, identity)
             if desired.generation < files.seen().generation:
                 files.mark(HighestSeen(desired.generation), wall)  # the bucket is the one source
-            files.replace(bundle, _entry(desired, None, stamp, identity))
+            files.replace(bundle, _entry(desired, before=None, stamp=stamp, identity=identity))
             self._room = max(len(bundle), _LEAST_ROOM)
         else:
             entry = _entry(desired, before, stamp, identity)

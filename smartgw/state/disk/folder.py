@@ -270,7 +270,8 @@ class StateFolder(KeptFolder, Generic[S]):
         self, path: Path, cluster: str, kind: FileKind[S], seed_file: Path | None = None
     ) -> None:
         super().__init__(path, kind, seed_file)
-        self._cluster, self._decode = cluster, kind.decode
+        self._cluster = cluster
+        self._decode = kind.decode
 
     def load(self) -> S | None:
         """Read the file. An invalid one is set aside and logged."""
@@ -403,7 +404,9 @@ class SnapshotWriter(ABC, Generic[T]):
         self.folder = folder
         self.restored: T | None = None
         self.fault = ""
-        self._interval, self._refresh, self._wall = interval, refresh, wall
+        self._interval = interval
+        self._refresh = refresh
+        self._wall = wall
         self._log = RateLimitedLogger(60.0, _log)
         self._dirty = True
         self._took = 0.0

@@ -88,7 +88,8 @@ class ServerCertificates:
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         assert isinstance(tls, ServerTls)
         if found is not None:
-            tls.certificate, tls.server_name = found[0], name.lower()
+            tls.certificate = found[0]
+            tls.server_name = name.lower()
         return tls
 
     def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:

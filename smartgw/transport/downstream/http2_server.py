@@ -91,7 +91,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.handler.flush_queue,
             buffered=isinstance(transport, TlsLayer),
         )
-        self._await_head(True)
+        self._await_head(begun=True)
         if not self.client_address.connected(transport):
             self.handler.counters.connections_total += 1
             self._end()
@@ -101,7 +101,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def take_over(self, transport: asyncio.Transport, data: bytes) -> None:
         """Continue an accepted connection, starting with the bytes in `data`."""
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
-        self._await_head(True)
+        self._await_head(begun=True)
         self.data_received(data)
 
     def data_received(self, data: bytes) -> None:
@@ -500,7 +500,8 @@ class Http2Stream(TimedDownstream):
 
     def _reset(self, error: int) -> None:
         if not self.said:
-            self.said, self._part = True, 0
+            self.said = True
+            self._part = 0
         self._forget()
         self._h2.reset_stream(self.number, error)
         self._connection.flush_soon()

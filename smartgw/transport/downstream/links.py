@@ -21,7 +21,7 @@ class LinkServer:
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol of a new connection."""
-        return TlsTransport(self._handshakes, self._accept, self._speak, None)
+        return TlsTransport(self._handshakes, self._accept, self._speak, client=None)
 
     def _accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))

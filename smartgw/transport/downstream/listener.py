@@ -200,10 +200,10 @@ class Listener(Timing):
         """Return a relay between two connections. The listener watches and closes it."""
         relay = Relay(
             self.loop,
-            self.watch,
-            self.deadlines.websocket,
-            (lambda: self.dismiss(connection), upstream.dismissed),
-            self._relay_ended,
+            deadlines=self.watch,
+            idle=self.deadlines.websocket,
+            on_lost=(lambda: self.dismiss(connection), upstream.dismissed),
+            on_closed=self._relay_ended,
             websocket=exchange.upgrade == b"websocket",
         )
         exchange.relay = relay

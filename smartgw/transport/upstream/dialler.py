@@ -131,7 +131,8 @@ class Dialler:
         self._api_names = api_response_names()
         # Each lookup has a socket.
         threads = max(2, min(THREADS, descriptors.auxiliary()))
-        self.hosts, self.peers = CachingResolver(threads), CachingResolver(threads)
+        self.hosts = CachingResolver(threads)
+        self.peers = CachingResolver(threads)
         """Of the names of hosts, whose owners are host ids, and of peers' gateways."""
         self.urls = CachingResolver(threads, names_per_owner=_NAMES_PER_TENANT)
         """Resolves the names in rules. Its owners are tenants, so each has its own share."""
@@ -160,7 +161,8 @@ class Dialler:
 
     def avoid(self, own: Places, listed: Places) -> None:
         """Set the addresses of gateways. They are never dialled as hosts."""
-        self._own, self._gateways = own, own | listed
+        self._own = own
+        self._gateways = own | listed
 
     def learn(self, host: HostUpdate) -> None:
         """Add the addresses of a host's name to the cache, as the control process resolved them.
@@ -196,7 +198,7 @@ class Dialler:
         try:
             async with asyncio.timeout(self._connect_timeout):
                 _, connection = await self._loop.create_unix_connection(
-                    lambda: self._connection(self._api_names, None, proven), path
+                    lambda: self._connection(self._api_names, opening=None, proven=proven), path
                 )
         except (OSError, TimeoutError):
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "the API does not answer")) from None
@@ -212,10 +214,19 @@ class Dialler:
 
         async def connect(ip: str, proven: Proven) -> UpstreamConnection:
             connection = self._connection(self._peer_names, opening, proven, marking)
-            await self._open(connection, ip, gateway.port, tls, gateway.host)
+            await self._open(
+                protocol=connection, ip=ip, port=gateway.port, tls=tls, name=gateway.host
+            )
             return connection
 
-        return await self._dial_name(gateway.host, "", self.peers, list, connect, prove=True)
+        return await self._dial_name(
+            name=gateway.host,
+            owner="",
+            resolver=self.peers,
+            allowed=list,
+            connect=connect,
+            prove=True,
+        )
 
     async def dial_url(
         self,
@@ -239,9 +250,11 @@ class Dialler:
             tls = None
             if url.https:
                 tls = self.tls_for_urls(pinned) if ca is None else _tls_for_ca(ca)
-            connection = self._connection(self._host_names, None, proven)
+            connection = self._connection(self._host_names, opening=None, proven=proven)
             try:
-                transport = await self._open(connection, ip, url.port, tls, url.host)
+                transport = await self._open(
+                    protocol=connection, ip=ip, port=url.port, tls=tls, name=url.host
+                )
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
             self._refuse_own(transport, url.port)
@@ -251,7 +264,14 @@ class Dialler:
             return connection
 
         owner = url_owner(tenant)
-        return await self._dial_name(url.host, owner, self.urls, allowed, connect, prove=False)
+        return await self._dial_name(
+            name=url.host,
+            owner=owner,
+            resolver=self.urls,
+            allowed=allowed,
+            connect=connect,
+            prove=False,
+        )
 
     def allowed(
         self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
@@ -275,7 +295,7 @@ class Dialler:
                 )
             elif url.https:
                 external = self._external_networks
-                fault = outside(ip, url.port, self._networks, self._gateways, external)
+                fault = outside(ip, url.port, self._networks, own=self._gateways, allowed=external)
             else:
                 fault = permitted(ip, url.port, self._networks, self._gateways)
             if fault is None:
@@ -302,7 +322,12 @@ class Dialler:
             return await self._connect(address, ip, opening, proven)
 
         return await self._dial_name(
-            address.host, host_id, self.hosts, allowed, connect, prove=prove
+            name=address.host,
+            owner=host_id,
+            resolver=self.hosts,
+            allowed=allowed,
+            connect=connect,
+            prove=prove,
         )
 
     async def _dial_name(
@@ -411,7 +436,9 @@ class Dialler:
     ) -> UpstreamConnection:
         tls = self._tls_context() if address.scheme == "https" else None
         connection = self._connection(self._host_names, opening, proven)
-        transport = await self._open(connection, ip, address.port, tls, address.host)
+        transport = await self._open(
+            protocol=connection, ip=ip, port=address.port, tls=tls, name=address.host
+        )
         self._refuse_own(transport, address.port)
         return connection
 
@@ -421,7 +448,9 @@ class Dialler:
         """Connect a protocol. `name` is the server's, for TLS. Raises OSError, also for TLS."""
         if tls is None:
             return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
-        client = TlsClient(self._loop, self.handler.flush_queue, tls, name, protocol)
+        client = TlsClient(
+            self._loop, self.handler.flush_queue, context=tls, server_name=name, above=protocol
+        )
         transport, _ = await self._loop.create_connection(lambda: client, ip, port)
         try:
             if (error := await client.outcome) is not None:

@@ -457,7 +457,13 @@ class ClientStream(UpstreamStream):
             fields = switched(fields, request, exchange.upgrade or b"")
         try:
             sized = done and self._web is None
-            head = read_response(fields, sized, client.names, client.bounds, request.method)
+            head = read_response(
+                fields,
+                done=sized,
+                names=client.names,
+                bounds=client.bounds,
+                request_method=request.method,
+            )
         except MessageRefused as refused:
             self._refused(exchange, refused.reason)
             return

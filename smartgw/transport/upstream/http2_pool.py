@@ -95,7 +95,13 @@ class Http2HostPool(HostPool):
 
     def _speak(self, connection: UpstreamConnection) -> None:
         scheme = self.address.partition(":")[0].encode()
-        client = Http2Client(connection, self, self.pools.windows, scheme, self.pools.silence)
+        client = Http2Client(
+            opened=connection,
+            owner=self,
+            windows=self.pools.windows,
+            scheme=scheme,
+            patience=self.pools.silence,
+        )
         self._clients[client] = None
 
     def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:

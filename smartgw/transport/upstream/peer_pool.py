@@ -71,7 +71,8 @@ class DialWindow:
         if self.size == 1:
             self.size = FIRST_DIALS
             return False
-        self.size, self._halved_at = self.size // 2, now
+        self.size = self.size // 2
+        self._halved_at = now
         return True
 
 
@@ -361,7 +362,8 @@ class PeerPool(ExchangePool):
         Connections to removed gateways, or with removed keys, finish their requests and get no new
         ones.
         """
-        self._cluster, self._ring = cluster, ring
+        self._cluster = cluster
+        self._ring = ring
         before = {gate.gateway: gate for gate in self._gates}
         listed = [one for one in cluster.gateways if one.url not in self.excluded]
         self._set_gates([before.get(one) or GatewayEndpoint(self, one) for one in listed])
@@ -461,7 +463,8 @@ class PeerLinks:
 
     def follow(self, view: ClusterView, ring: Keyring) -> None:
         """Apply a new list of clusters. `ring` holds its keys."""
-        self._peers, self._ring = view.peers, ring
+        self._peers = view.peers
+        self._ring = ring
         for cluster_id, link in list(self._links.items()):
             cluster = view.peers.get(cluster_id)
             if cluster is None or not ring.offers(cluster_id):
@@ -472,7 +475,9 @@ class PeerLinks:
 
     def close(self) -> None:
         """Close all connections."""
-        links, self._links, self._peers = self._links, {}, {}
+        links = self._links
+        self._links = {}
+        self._peers = {}
         for link in links.values():
             link.retire()
             link.cut()

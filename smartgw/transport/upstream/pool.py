@@ -492,8 +492,15 @@ class HostPool(ExchangePool):
     """
 
     __slots__ = (
-        *("_endpoint", "address", "entries", "fault", "http2", "key", "suspect", "url"),
+        "_endpoint",
+        "address",
+        "entries",
+        "fault",
         "host_header",
+        "http2",
+        "key",
+        "suspect",
+        "url",
         "weight",
     )
 
@@ -704,7 +711,8 @@ class Pools:
         self._prove_connections = settings.upstream.verify == "connection"
         self.probe_after = self.deadlines.answer = probe_after(settings)
         self.silence = settings.upstream.challenge_timeout
-        self.url_check, self.url_out = settings.upstream.url_check, settings.upstream.url_out
+        self.url_check = settings.upstream.url_check
+        self.url_out = settings.upstream.url_out
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
         self.dialler.configure(settings)
         _, most = connection_limits(descriptors.allowed(), settings.limits.connections)

@@ -136,14 +136,16 @@ class TunnelClient(Http2Client):
 
     def tell(self, places: bytes) -> None:
         """Tell the host which places there are now."""
-        self._places, self._untold = places, True
+        self._places = places
+        self._untold = True
         if self.ready:
             self._tell()
 
     def _tell(self) -> None:
         # One at a time: the last of several changes is enough.
         if self._untold and not self._telling and self._h2.can_send_request:
-            self._untold, self._telling = False, True
+            self._untold = False
+            self._telling = True
             PlacesStream(self, self._h2).tell(self._places)
             if not self.ready:
                 self.deadline = self.loop.time() + _PATIENCE

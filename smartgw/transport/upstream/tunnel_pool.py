@@ -95,7 +95,8 @@ class TunnelPool(HostPool):
 
     def joined(self, tunnel: TunnelClient) -> None:
         """Use a new tunnel. Those of an older process only finish what they have."""
-        self.suspect, self.fault = False, ""
+        self.suspect = False
+        self.fault = ""
         for other in list(self._tunnels):
             if other.boot < tunnel.boot:
                 other.finish(TunnelEnd.REPLACED)
@@ -115,7 +116,8 @@ class TunnelPool(HostPool):
             self._await_return()
 
     def _await_return(self, at_least_until: float = 0.0) -> None:
-        self.suspect, self.fault = True, _AWAY
+        self.suspect = True
+        self.fault = _AWAY
         loop = self.pools.loop
         self._until = max(loop.time() + RETURN_SECONDS, at_least_until)
         loop.call_at(self._until, self._give_up)

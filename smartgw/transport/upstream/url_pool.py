@@ -43,7 +43,8 @@ class UrlPool(HostPool):
         super().__init__(pools, host)
         assert host.url is not None
         assert host.urls is not None
-        self._pinned, self._path = host.urls.key, host.urls.check
+        self._pinned = host.urls.key
+        self._path = host.urls.check
         self._ca = host.urls.ca
         self.networks = host.networks
         self._tenant = host.tenant

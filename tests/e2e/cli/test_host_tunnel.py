@@ -88,10 +88,23 @@ def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -
     hostname = place.enrol("nas", key)
     app = TlsServer(tmp_path, new_authority("private", "localhost", time.time()))
     with host(
-        *(f"https://127.0.0.1:{app.upstream.port}/base", "--upstream-key", app.key),
-        *("--host-header", "nas.lan", "--upstream-check", "/healthz"),
-        *("--app", "nas", "--id", "nas", "--key", str(key)),
-        *("--tunnel", place.url, "--pin", place.pin),
+        f"https://127.0.0.1:{app.upstream.port}/base",
+        "--upstream-key",
+        app.key,
+        "--host-header",
+        "nas.lan",
+        "--upstream-check",
+        "/healthz",
+        "--app",
+        "nas",
+        "--id",
+        "nas",
+        "--key",
+        str(key),
+        "--tunnel",
+        place.url,
+        "--pin",
+        place.pin,
     ):
         wait_until(lambda: place.serves(hostname))
     app.upstream.close()

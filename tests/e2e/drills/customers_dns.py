@@ -49,7 +49,8 @@ class CustomersDns(Knot):
             root += f"{zone}. NS ns.{zone}.\n"
             root += "".join(f"ns.{zone}. A {one}\n" for one in addresses)
         super().__init__({".": _HEAD + root} | dict.fromkeys(zones, _HEAD + own))
-        self.address, self.port = address, 53
+        self.address = address
+        self.port = 53
 
     def change(self, old: Records, new: Records, zone: str = ZONE) -> None:
         """Remove records, then set others."""

@@ -94,7 +94,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="1,000 hosts, 10,000 apps, 10 s")
     args = parser.parse_args(argv)
     if args.short:
-        args.hosts, args.apps, args.seconds = 1_000, 10_000, 10.0
+        args.hosts = 1_000
+        args.apps = 10_000
+        args.seconds = 10.0
     many_files()
     figure, good = drill(args)
     print(figure)

@@ -42,7 +42,13 @@ async def write_looks(url: str, a_second: int) -> None:
         finding = PROVEN if number // DOMAINS % 2 else GONE
         seen = (("us", Look(time.time(), DomainProof.TXT, finding)),)
         claim = DomainClaim(
-            *(f"{number % DOMAINS}.example.com", "shop", TOKEN, ClaimState.PROVEN, False, 1.0, 1.0),
+            f"{number % DOMAINS}.example.com",
+            "shop",
+            TOKEN,
+            ClaimState.PROVEN,
+            False,
+            1.0,
+            1.0,
             looks=seen,
         )
         await client.publish(jetstream.subject(BUCKET, key_of(claim)), encode(claim))

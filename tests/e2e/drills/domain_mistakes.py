@@ -34,7 +34,8 @@ class Customer(Tenant):
     ) -> None:
         super().__init__(domain, resolver)
         self.behind: Sequence[CustomersDns] = ()
-        self._servers, self._zone = servers, domain.partition(".")[2]
+        self._servers = servers
+        self._zone = domain.partition(".")[2]
         self._there: dict[CustomersDns, Records] = {server: {} for server in servers}
 
     def judge(self, address: str) -> str | None:
@@ -81,7 +82,8 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     good += await mended("an old AAAA record", tenant, first, ProofFault.NO_CNAME)
 
     tenant = Customer(f"behind.{ZONE}", resolver, servers)
-    tenant.records, tenant.behind = txt(tenant), servers[1:]
+    tenant.records = txt(tenant)
+    tenant.behind = servers[1:]
     first = await tenant.look()
     tenant.behind = ()
     good += await mended("a name server behind", tenant, first, ProofFault.NOT_EVERYWHERE)

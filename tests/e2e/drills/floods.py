@@ -255,7 +255,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="8 s of flood")
     args = parser.parse_args(argv)
     if args.short:
-        args.seconds, args.before, args.bursts = 8.0, 4.0, 20
+        args.seconds = 8.0
+        args.before = 4.0
+        args.bursts = 20
     many_files()
     figure, good = drill(args)
     print(figure)

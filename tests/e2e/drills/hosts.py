@@ -99,7 +99,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="2,000 hosts, 10 s")
     args = parser.parse_args(argv)
     if args.short:
-        args.hosts, args.seconds, args.before = 2_000, 10.0, 4.0
+        args.hosts = 2_000
+        args.seconds = 10.0
+        args.before = 4.0
     many_files()
     figure, good = drill(args)
     print(figure)

@@ -237,8 +237,11 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="5,000 apps, short phases")
     args = parser.parse_args(argv)
     if args.short:
-        args.apps, args.changes, args.burst = 5_000, 10, 1_000
-        args.seconds, args.reconcile = 3.0, 1.0
+        args.apps = 5_000
+        args.changes = 10
+        args.burst = 1_000
+        args.seconds = 3.0
+        args.reconcile = 1.0
     many_files()
     figure, good = drill(args)
     print(figure)

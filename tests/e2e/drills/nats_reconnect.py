@@ -86,7 +86,8 @@ class Clients:
     def __init__(self, gateway: Gateway, apps: Sequence[str]) -> None:
         self.answers: Counter[str] = Counter()
         self.lost: dict[str, str] = {}
-        self._gateway, self._apps = gateway, apps
+        self._gateway = gateway
+        self._apps = apps
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._ask, daemon=True) for _ in range(CLIENTS)]
         self._threads.append(threading.Thread(target=self._look, daemon=True))
@@ -257,7 +258,8 @@ def main(argv: Sequence[str]) -> int:
         uvloop.run(_be_agents(plan) if plan["agents"] else _be_apps(plan))
         return 0
     if args.short:
-        args.hosts, args.outages = 200, [0.0]
+        args.hosts = 200
+        args.outages = [0.0]
     many_files()
     try:
         return 0 if drill(args) else 1

@@ -87,7 +87,8 @@ class Site:
     def __init__(self, folder: Path) -> None:
         self.nats = Nats(jetstream=True).start()
         self.clusters = [Cluster(name, self.nats, enrolled=1) for name in ("one", "two")]
-        self.dns, self.ports = free_port(), (free_port(), free_port())
+        self.dns = free_port()
+        self.ports = (free_port(), free_port())
         self.gateways: list[Gateway] = []
         # Names that were proven once need no proof again, whichever gateway is frozen.
         self.pebble = Pebble(dns_port=self.dns, PEBBLE_AUTHZREUSE="100")

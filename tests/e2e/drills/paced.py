@@ -189,7 +189,8 @@ class _Connection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
 
     def ask(self, request: bytes, record: _Record, since: float) -> None:
-        self._record, self._since = record, since
+        self._record = record
+        self._since = since
         if self.transport.is_closing():
             self._end("closed when it was used")
         else:

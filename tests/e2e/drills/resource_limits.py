@@ -165,7 +165,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="6 s each")
     args = parser.parse_args(argv)
     if args.short:
-        args.seconds, args.head = 6.0, 4.0
+        args.seconds = 6.0
+        args.head = 4.0
     many_files()
     results = [run(case, args) for case in cases(args.head)]
     faults = [fault for _, found in results for fault in found]

@@ -176,7 +176,11 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="2,000 idle and 3 x 60 slow, 15 s")
     args = parser.parse_args(argv)
     if args.short:
-        args.slow, args.idle, args.seconds, args.keepalive, args.before = 60, 2_000, 15, 10.0, 4.0
+        args.slow = 60
+        args.idle = 2_000
+        args.seconds = 15
+        args.keepalive = 10.0
+        args.before = 4.0
     files = many_files()
     # Each process of a gateway has half of its descriptors for clients, and we have ours.
     room = (connection_limits(files, files)[0] - 300) * args.workers - 3 * args.slow

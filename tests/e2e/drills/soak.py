@@ -82,7 +82,8 @@ class Life:
     """What goes on around the gateway, in threads, until `stop`."""
 
     def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
-        self._cluster, self._gateway = cluster, gateway
+        self._cluster = cluster
+        self._gateway = gateway
         self._over = threading.Event()
         self._lock = threading.Lock()
         self._hosts: list[Host] = []
@@ -291,7 +292,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--short", action="store_true", help="half a minute; judges no slope")
     args = parser.parse_args(argv)
     if args.short:
-        args.minutes, args.every = 0.5, 1.0
+        args.minutes = 0.5
+        args.every = 1.0
     outcome = drill(args)
     for fault in outcome.faults:
         print(fault)

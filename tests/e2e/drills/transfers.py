@@ -181,7 +181,8 @@ def alike() -> bool:
         first = rig.gateways[0]
         first.terminate()
         stepped = SteppedGateway(first.cluster)
-        stepped.config, stepped.internal_port = first.config, first.internal_port
+        stepped.config = first.config
+        stepped.internal_port = first.internal_port
         stepped.step(0)
         with stepped:
             forms.add(tuple(transferred(rig.ports[0], ZONE, "dig")))
@@ -245,7 +246,9 @@ def orders() -> bool:
     with (
         Pebble(dns_port=port) as pebble,
         primaries(
-            *(2, {"example.com.": SMALL}, [SlowNsd]),
+            2,
+            {"example.com.": SMALL},
+            [SlowNsd],
             base_domains=[BASE_DOMAIN, *names],
             listen={"https": ["127.0.0.1:0"]},
             certs={"authorities": [pebble.directory], "authority_ca": str(pebble.ca_file)},

@@ -71,7 +71,13 @@ class Site:
         """Start a host there, for an app at a port of its machine."""
         app, host_id = self.cluster.new_app(), self.cluster.new_host_id()
         made = DiallingHost(
-            *(self.cluster, app, host_id, to_port, self.url, "--pin", self.pin),
+            self.cluster,
+            app,
+            host_id,
+            to_port,
+            self.url,
+            "--pin",
+            self.pin,
             before=("nsenter", f"--net={home.path}", *before),
         )
         self._stack.callback(made.stop)

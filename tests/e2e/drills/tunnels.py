@@ -67,7 +67,8 @@ class Load:
     def __init__(self, gateway: Asked, hostname: str) -> None:
         self.found: dict[str, tuple[int, str]] = {}
         self.errors: Counter[str] = Counter()
-        self._gateway, self._hostname = gateway, hostname
+        self._gateway = gateway
+        self._hostname = hostname
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._ask, args=(n,)) for n in range(CLIENTS)]
 
@@ -138,7 +139,7 @@ def cuts(count: int) -> tuple[str, bool]:
             served, urls = cluster.new_app(), [f"http://127.0.0.1:{relay.port}"]
             hosts = [
                 TunnelledHost(
-                    *(cluster, served, cluster.new_host_id(), app, urls), tunnels=TUNNELS // HOSTS
+                    cluster, served, cluster.new_host_id(), app, urls, tunnels=TUNNELS // HOSTS
                 )
                 for _ in range(HOSTS)
             ]

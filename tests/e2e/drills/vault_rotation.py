@@ -33,10 +33,12 @@ class Clients:
     def __init__(self, ports: list[int], hostname: str, root: str) -> None:
         self.served = 0
         self.failed: list[str] = []
-        self._ports, self._hostname = ports, hostname
+        self._ports = ports
+        self._hostname = hostname
         self._trusting = ssl.create_default_context(cadata=root)
         self._any = ssl.create_default_context()
-        self._any.check_hostname, self._any.verify_mode = False, ssl.CERT_NONE
+        self._any.check_hostname = False
+        self._any.verify_mode = ssl.CERT_NONE
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(n,)) for n in range(CLIENTS)]
         for thread in self._threads:

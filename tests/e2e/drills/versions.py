@@ -68,7 +68,8 @@ class DemoHost(Server):
 
     def __init__(self, cluster: Cluster, python: str, counters: Path) -> None:
         super().__init__()
-        self._cluster, self._id = cluster, cluster.new_host_id()
+        self._cluster = cluster
+        self._id = cluster.new_host_id()
         self._command = [
             *(python, "-Pm", "smartgw.commands.demo.app", f"--cluster={cluster.cluster_id}"),
             *(f"--host-id={self._id}", f"--key={seed_file(self.folder / 'seed', self._id)}"),
@@ -88,7 +89,9 @@ class Fleet(contextlib.ExitStack):
 
     def __init__(self, folder: Path, old: str, new: str) -> None:
         super().__init__()
-        self.folder, self.old, self.new = folder, old, new
+        self.folder = folder
+        self.old = old
+        self.new = new
         self.token = write_issuer(folder)["service"]
         self.gateways: list[Gateway] = []
 

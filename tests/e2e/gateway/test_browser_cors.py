@@ -138,7 +138,8 @@ async def test_preflight_is_cached(
     """3.9: the browser asks once and keeps the answer; the app is never asked."""
     for _ in range(3):
         answer = await fetched(
-            *(page, url(shared, API, "/cached")),
+            page,
+            url(shared, API, "/cached"),
             method="PUT",
             headers={"X-Asked": "yes", "Content-Type": "application/json"},
             body="{}",

@@ -76,7 +76,8 @@ def test_gateways_share_an_order_and_make_none_for_strangers(gateways: dict[int,
     wait_until(lambda: all(map(served, gateways.values())))
     before, tried = ordered(gateways), BASE_DOMAIN
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
 
     def shown() -> set[bytes | None]:
         found = set()

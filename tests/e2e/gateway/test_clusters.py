@@ -58,7 +58,8 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
     origin = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
     follower = clusters[1].gateway(
         config(
-            *(tmp_path, "c2"),
+            tmp_path,
+            "c2",
             validators=[f"http://127.0.0.1:{origin.internal_port}"],
             interval=0.3,
             grace=5.0,
@@ -74,7 +75,8 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
     # From now on the two could only have it from each other.
     second = clusters[1].gateway(
         config(
-            *(tmp_path, "c2"),
+            tmp_path,
+            "c2",
             validators=[f"http://127.0.0.1:{follower.internal_port}"],
             interval=0.3,
             grace=5.0,

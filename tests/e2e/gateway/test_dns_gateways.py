@@ -65,7 +65,8 @@ class Nameserver:
     """A gateway that serves zones at a port."""
 
     def __init__(self, gateway: Gateway, port: int) -> None:
-        self.gateway, self.port = gateway, port
+        self.gateway = gateway
+        self.port = port
 
     def call(self, method: str, path: str, body: object = None, *fields: str) -> Answer:
         """Call the API as a service; `body` text: a master file."""

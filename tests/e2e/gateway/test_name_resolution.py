@@ -115,7 +115,8 @@ def gateway(
             "store": {"servers": [f"valkey://store.test:{store.port}"]},
         }
         made = NamedGateway(cluster, changes)
-        made.resolver, made.store = resolv_conf, store
+        made.resolver = resolv_conf
+        made.store = store
         try:
             made.start()
             cluster.gateways.append(made)

@@ -43,7 +43,8 @@ class Machine:
     """One with an app, a domain and nothing else."""
 
     def __init__(self) -> None:
-        self.http, self.https = free_port(), free_port()
+        self.http = free_port()
+        self.https = free_port()
         self.resolver = Resolver(_here)
         self.pebble = Pebble(dns_port=self.resolver.address[1])
         self.pebble.look_at(self.http)

@@ -20,8 +20,18 @@ AHEAD = "the host's clock is +45.0 s from ours"
 def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
     described = speaker.describe()
     return HostRecord(
-        *(speaker.host_id, 1, described.address, described.key, ("shop",), (), 100, "", ""),
-        *(state, reason, 0.0),
+        speaker.host_id,
+        1,
+        described.address,
+        described.key,
+        ("shop",),
+        (),
+        100,
+        "",
+        "",
+        state,
+        reason,
+        0.0,
     )
 
 

@@ -164,7 +164,8 @@ class Waiting:
     """A plugin whose function waits until it may go on."""
 
     def __init__(self, plugged: Plugged, name: str, function: str) -> None:
-        self._begun, self._free = plugged.files / f"{name}.begun", plugged.files / f"{name}.free"
+        self._begun = plugged.files / f"{name}.begun"
+        self._free = plugged.files / f"{name}.free"
         (plugged.files / f"{name}.py").write_text(
             f"import os, time\ndef {function}(*_):\n open({str(self._begun)!r}, 'w').close()\n"
             f" while not os.path.exists({str(self._free)!r}): time.sleep(0.005)"

@@ -139,7 +139,8 @@ def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
     """11.1: a path left behind by a killed gateway does not stop the next one."""
     before = handing_over(generations, QUICK)
     again = Gateway(generations)
-    again.port, again.internal_port = before.port, before.internal_port
+    again.port = before.port
+    again.internal_port = before.internal_port
     again.config = before.config
     try:
         before.kill()

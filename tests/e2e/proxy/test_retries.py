@@ -80,8 +80,14 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
     )
     bounds, names = Bounds(), headers.response_names()
     connection = UpstreamConnection(
-        *(handler, loop, Deadlines(loop, 1.0), bounds, names, None),
-        *(lambda *_: None, lambda: None),
+        handler,
+        loop,
+        Deadlines(loop, 1.0),
+        bounds,
+        names,
+        None,
+        lambda *_: None,
+        lambda: None,
     )
     request = parse_request(b"GET / HTTP/1.1\r\nHost: a", headers.request_names(()), bounds)
     exchange: Any = SimpleNamespace(

@@ -34,7 +34,8 @@ class Slow:
     """A host's script that takes its time, and may stand still as a frozen process does."""
 
     def __init__(self, name: str = "", seconds: float = 0.0) -> None:
-        self.name, self.seconds = name, seconds
+        self.name = name
+        self.seconds = seconds
         self.goes = threading.Event()
         self.goes.set()
 

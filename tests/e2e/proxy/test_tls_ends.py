@@ -40,7 +40,8 @@ class Site:
         ca, pem = folder / "hosts.pem", folder / "host.pem"
         ca.write_bytes(authority.root)
         pem.write_bytes(b"".join(authority.sign([FAR], time.time())))
-        self._pem, self._folder = pem, folder
+        self._pem = pem
+        self._folder = folder
         self.port, https = serving_https(folder)
         self.gateway = cluster.gateway(
             {

@@ -58,7 +58,9 @@ class Described:
     """An operation of the OpenAPI description."""
 
     def __init__(self, path: str, method: str, members: dict[str, Any]) -> None:
-        self.path, self.method, self.members = path, method.upper(), members
+        self.path = path
+        self.method = method.upper()
+        self.members = members
         self.name, self.right, self.about = map(members.get, ("operationId", "x-right", "x-about"))
 
     def call(self, platform: Platform, things: dict[str, Any], bearer: str) -> Told:

@@ -49,8 +49,12 @@ class Member(Valkey):
 
     def __init__(self) -> None:
         super().__init__(
-            *("--cluster-enabled", "yes", "--cluster-node-timeout", "2000"),
-            *("--cluster-port", str(free_port())),
+            "--cluster-enabled",
+            "yes",
+            "--cluster-node-timeout",
+            "2000",
+            "--cluster-port",
+            str(free_port()),
         )
 
     @property

@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from smartgw.control.api.operations import AccessGuard, mount
 from smartgw.control.api.responses import answer_errors
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.clusters.api import ClusterListing as ClustersModel
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -36,7 +36,8 @@ class Stub:
         return self if self.started else None
 
     def list(self, data: bytes, mode: Mode = Mode.FRESH, age: float = 0.0) -> None:
-        self.view, self.confirmed_ago = ClusterView(mode, "c1", parse(data)), age
+        self.view = ClusterView(mode, "c1", parse(data))
+        self.confirmed_ago = age
 
 
 @pytest.fixture

@@ -42,7 +42,8 @@ class Client:
     """One connection, over which bytes are sent as they are."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def answer(self) -> bytes:
         """Read the head of an answer with a body of two bytes."""

@@ -15,7 +15,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.routing.access_policy import write_terms
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
@@ -372,7 +372,8 @@ async def test_writers_at_the_same_time(call: Caller) -> None:
 async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Caller) -> None:
     """10.1, 11.2: a write that cannot be stored is 503 and says so; reads say how old they are."""
     await call("PUT", "/api/v3/apps/shop", {})
-    call.store.away, call.store.age = True, 42.7
+    call.store.away = True
+    call.store.age = 42.7
     for method, body in (("PUT", {"limit": 1}), ("DELETE", None)):
         answer = await call(method, "/api/v3/apps/shop", body)
         assert (answer.status, answer.error["reason"]) == (503, "state_unavailable")

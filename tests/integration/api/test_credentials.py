@@ -240,7 +240,8 @@ async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> 
         await source.renew()
         keys = source.keys
         assert set(keys.named) == {"k1"}
-        endpoint.status, endpoint.body = status, body
+        endpoint.status = status
+        endpoint.body = body
         source._asked_at = float("-inf")
         assert await source.renew()
         assert said in source.fault

@@ -42,8 +42,12 @@ class Visitor:
         application: web.Application,
         credentials: Credentials,
     ) -> None:
-        self.session, self.address, self.operator = session, address, operator
-        self.gateway, self.application, self.credentials = gateway, application, credentials
+        self.session = session
+        self.address = address
+        self.operator = operator
+        self.gateway = gateway
+        self.application = application
+        self.credentials = credentials
 
     async def ask(self, method: str, path: str, token: str = "", **fields: str) -> tuple[int, Any]:
         """Return status and body."""

@@ -35,8 +35,10 @@ class Caller:
     def __init__(
         self, session: ClientSession, address: str, dns: Table, store: FollowedStore
     ) -> None:
-        self.dns, self.store = dns, store
-        self._session, self.address = session, address
+        self.dns = dns
+        self.store = store
+        self._session = session
+        self.address = address
 
     async def __call__(
         self, role: str, method: str, path: str = PATH, body: object = None

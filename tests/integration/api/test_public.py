@@ -16,7 +16,7 @@ from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import Metering, ServiceRates
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health import api as observed
 from smartgw.control.health.api import DiscoveryApi
 from tests.support.api.fakes import memory_meter

@@ -50,8 +50,10 @@ class Api:
     """Calls the API as a service."""
 
     def __init__(self, store: Store, dns: Nameserver, session: ClientSession, where: str) -> None:
-        self.store, self.dns = store, dns
-        self._session, self._where = session, where
+        self.store = store
+        self.dns = dns
+        self._session = session
+        self._where = where
 
     async def call(
         self, method: str, path: str, body: object = None, **fields: str
@@ -102,7 +104,8 @@ def gateway() -> FakeGateway:
 async def api(gateway: FakeGateway, tmp_path: Path) -> AsyncIterator[Api]:
     """The API of a gateway with a store in memory."""
     store, dns = with_zones()
-    gateway.dns, gateway.durable = dns, store
+    gateway.dns = dns
+    gateway.durable = store
     made, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(made.internal("localhost")) as where, ClientSession() as session:

@@ -18,7 +18,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.root_cause import judge
 from smartgw.features.apps.terms import LlmForm
 from smartgw.proxy.explain import Question
@@ -142,8 +142,17 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     """12.4: `smartgw apps` reads and writes what the platform decides."""
     assert await run("apps") == (0, "no app is registered; smartgw apps set APP\n", "")
     code, out, _ = await run(
-        *("apps", "set", "shop", "--origins", "https://a.example", "--limit", "60"),
-        *("--labels", "tier=gold", "--own-cors", "no"),
+        "apps",
+        "set",
+        "shop",
+        "--origins",
+        "https://a.example",
+        "--limit",
+        "60",
+        "--labels",
+        "tier=gold",
+        "--own-cors",
+        "no",
     )
     assert (code, out) == (0, "shop is registered and active, served as shop.smart-app.test\n")
     # What is not named stays.
@@ -213,7 +222,8 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
     assert [where in err for where in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [True] * 3
     store = gateway.durable
     assert isinstance(store, MemoryStore)
-    store.away, store.age = True, 90.0
+    store.away = True
+    store.age = 90.0
     code, _, err = await run("apps", "suspend", "shop")
     told = "the bus is away; nothing of it is stored: try again"
     assert (code, err) == (1, f"smartgw apps: {told}\n")

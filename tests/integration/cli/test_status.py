@@ -19,7 +19,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.root_cause import judge
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeWatch
 from tests.support.api.server import serving

@@ -27,7 +27,8 @@ class Server:
         self.silent = False
         self._recursive = recursive
         self._server = Resolver(self._answer, at)
-        self.address, self.asked = self._server.address, self._server.asked
+        self.address = self._server.address
+        self.asked = self._server.asked
         self.close = self._server.close
 
     def _answer(self, query: dns.message.Message) -> dns.message.Message | None:

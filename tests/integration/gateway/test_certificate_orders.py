@@ -80,7 +80,12 @@ def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, nam
             resting = 60
             in_the_past = (now - HOUR, now - 1_800) if 60 * DAY < now - NOW < 63 * DAY else (0, 0)
             record = CertificateRecord(
-                *(record.names, "chain", "", f"{number}.{now}", now - HOUR, now + life),
+                record.names,
+                "chain",
+                "",
+                f"{number}.{now}",
+                now - HOUR,
+                now + life,
                 window=in_the_past,
                 lately=record.lately,
                 issues=(*(at for at in record.issues if at > now - 7 * DAY), now)[-5:],

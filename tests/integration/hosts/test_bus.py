@@ -553,7 +553,9 @@ class Slow:
     threads: ClassVar[set[int]] = set()
 
     def __init__(self, delivery: Delivery, done: list[bytes], bad: bytes = b"") -> None:
-        self.payload, self.done, self.bad = delivery.payload, done, bad
+        self.payload = delivery.payload
+        self.done = done
+        self.bad = bad
         self.worked = False
 
     def work(self) -> None:

@@ -91,7 +91,8 @@ async def test_without_gateways_everything_is_done() -> None:
 async def test_the_first_gateway_with_a_list_counts() -> None:
     """4.3: in configured order, the first valid one counts, and none are merged."""
     async with validator() as first, validator() as second:
-        first.says, second.says = answer(b"<html>"), LIST
+        first.says = answer(b"<html>")
+        second.says = LIST
         dead = f"http://127.0.0.1:{free_port()}"
         async with guarding(dead, first.url, second.url) as guard:
             await until(lambda: refuses(guard))
@@ -103,7 +104,8 @@ async def test_the_first_gateway_with_a_list_counts() -> None:
 async def test_a_gateway_that_starts_does_not_outweigh_one_that_knows() -> None:
     """4.4: that one gateway has no list yet does not make the host unsure."""
     async with validator() as first, validator() as second:
-        first.says, second.says = UNKNOWN, LIST
+        first.says = UNKNOWN
+        second.says = LIST
         async with guarding(first.url, second.url) as guard:
             await until(lambda: refuses(guard))
             asked = len(first.asked)

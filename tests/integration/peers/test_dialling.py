@@ -37,12 +37,15 @@ class Pools:
     def __init__(self) -> None:
         self.asked: Counter[int] = Counter()
         self.tasks: list[asyncio.Task[None]] = []
-        self.dialling, self.idle, self.limit = 0, 75.0, 1_000
+        self.dialling = 0
+        self.idle = 75.0
+        self.limit = 1_000
         self.loop = asyncio.get_running_loop()
         self.wanting: dict[object, None] = {}
         self.resting: dict[object, None] = {}
         self.hang = False
-        self.refused, self.hanging = asyncio.Event(), asyncio.Event()
+        self.refused = asyncio.Event()
+        self.hanging = asyncio.Event()
         self.dialler = self
         self.failed: list[object] = []
         counters = SimpleNamespace(link_failures=Counter())

@@ -47,7 +47,8 @@ class Rig:
     """
 
     def __init__(self, traffic: LocalDataPlane, port: int) -> None:
-        self.traffic, self.port = traffic, port
+        self.traffic = traffic
+        self.port = port
         self.free = asyncio.Event()
         self.free.set()
         self.begun = 0

@@ -39,10 +39,15 @@ class Client:
     def __init__(self, traffic: LocalDataPlane, app: str, raises: str = "") -> None:
         self._path = traffic._proxy
         self._raises = raises
-        self.client_address, self.peer, self.edge = self, "127.0.0.1", None
-        self.scheme, self.cluster, self.deadline = b"http", "", 0.0
+        self.client_address = self
+        self.peer = "127.0.0.1"
         self.edge = None
-        self.status, self.got = 0, b""
+        self.scheme = b"http"
+        self.cluster = ""
+        self.deadline = 0.0
+        self.edge = None
+        self.status = 0
+        self.got = b""
         self.over = asyncio.Event()
         head = f"POST / HTTP/1.1\r\nHost: {app}.apps.test\r\nContent-Length: 0"
         request = parse_request(head.encode(), self._path.request_names, Bounds())
@@ -118,7 +123,8 @@ class Rig:
         urls = [f"http://127.0.0.1:{port}" for port in ports]
         clusters = parse(list_text(*map(entry, ids, urls)))
         owned = {clusters.owner(f"app-{n}"): f"app-{n}" for n in range(20)}
-        self.here, self.there = owned["c1"], owned["c2"]
+        self.here = owned["c1"]
+        self.there = owned["c2"]
         self.paths = [
             self._path(one, folder, sock) for one, sock in zip(ids, self._sockets, strict=True)
         ]

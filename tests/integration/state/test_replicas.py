@@ -40,7 +40,8 @@ class Writer:
     def __init__(self, gateway: OneGateway, name: str) -> None:
         self.stored: dict[str, int] = {}
         self.count = 0
-        self._gateway, self._name = gateway, name
+        self._gateway = gateway
+        self._name = name
         self._task = asyncio.create_task(self._write())
 
     async def _write(self) -> None:

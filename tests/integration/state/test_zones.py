@@ -84,7 +84,7 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
     await one.writer.put(None, zone(""))
     await until(lambda: other.zones.version(ORIGIN) is not None)
     results = await asyncio.gather(
-        *(one.change(address(1)), other.change(address(2))), return_exceptions=True
+        one.change(address(1)), other.change(address(2)), return_exceptions=True
     )
     assert {type(result) for result in results} == {Conflict, type(None)}
     await until(lambda: one.version().head.revision == other.version().head.revision)
@@ -147,7 +147,11 @@ async def test_a_zone_comes_into_force_when_all_of_it_is_there(pair: list[ZoneGa
     made = large_zone("www A 192.0.2.2\n")
     packed = pack(made)
     head = ZoneHead(
-        *(ORIGIN, made.serial, made.records, packed.size, packed.lead),
+        ORIGIN,
+        made.serial,
+        made.records,
+        packed.size,
+        packed.lead,
         tuple((f"{number:016}",) for number in range(packed.count)),
     )
     await one.store.write(head)
@@ -328,7 +332,11 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
     packed = pack(made)
     parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
     head = ZoneHead(
-        *(ORIGIN, made.serial, made.records + 1, packed.size, packed.lead),
+        ORIGIN,
+        made.serial,
+        made.records + 1,
+        packed.size,
+        packed.lead,
         tuple((part.name,) for part in parts),
     )
     for part in parts:

@@ -15,7 +15,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.app_counts import AppCounts
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.events import EventLog

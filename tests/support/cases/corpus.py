@@ -76,7 +76,8 @@ class Lane:
         tls: bool,
         tunnel: bool,
     ) -> None:
-        self.folder, self.cases = folder, {int(case["id"]): case for case in cases}
+        self.folder = folder
+        self.cases = {int(case["id"]): case for case in cases}
         self.upstream = Upstream(self.script)
         self.cluster = Cluster(f"lane{number}", nats, enrolled=1)
         # An app with a list of origins: the gateway takes out what it says of CORS itself.

@@ -154,7 +154,8 @@ class Core:
     def read(self, text: str) -> Catalog:
         """Return the zone of a text."""
         if text != self.text:
-            self.text, self.catalog = text, Catalog.of([master.read(text, apex(text))])
+            self.text = text
+            self.catalog = Catalog.of([master.read(text, apex(text))])
         return self.catalog
 
 

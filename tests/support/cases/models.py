@@ -40,7 +40,10 @@ class StillHost(ConnectionPool):
 
     def __init__(self, *, full: bool) -> None:
         super().__init__("host")
-        self.full, self.weight, self.suspect, self.fault = full, 100, False, ""
+        self.full = full
+        self.weight = 100
+        self.suspect = False
+        self.fault = ""
 
     def is_out(self) -> bool:
         return self.full
@@ -58,7 +61,9 @@ class Client:
     """The client of one call, with the answer that it got."""
 
     def __init__(self, address: ClientAddress) -> None:
-        self.client_address, self.status, self.body = address, 0, b""
+        self.client_address = address
+        self.status = 0
+        self.body = b""
 
     def await_head(self) -> None: ...
 
@@ -67,7 +72,8 @@ class Client:
     def send_head(
         self, exchange: Exchange, status: int, _: bytes, lines: object, length: int, *more: object
     ) -> None:
-        self.status, self.body = status, cast("bytes", more[0])
+        self.status = status
+        self.body = cast("bytes", more[0])
 
 
 class Catalogues:
@@ -130,7 +136,8 @@ class Catalogues:
         now = asyncio.get_running_loop().time()
         exchange = Exchange(cast("Downstream", client), request, now, 30.0)
         exchange.hold(body)
-        exchange.received, exchange.request_done = len(body), True
+        exchange.received = len(body)
+        exchange.request_done = True
         self._path.accept(exchange)
         if client.status:
             error = json.loads(client.body)["error"]

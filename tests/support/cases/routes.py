@@ -105,7 +105,8 @@ class RouteGateway:
         host, target, method = wanted
         head = "\r\n".join((f"{method} {target} HTTP/1.1", f"Host: {host}", *fields))
         context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         with TlsDownstream(("127.0.0.1", self.tls_port), case["sni"], context=context) as client:
             client.send(head.encode("latin1"), b"\r\n\r\n")
             return request_id, client.answer(method)

@@ -126,12 +126,14 @@ class Ours:
             length, lines = request.length, request.lines
             reading.start = (request.method, request.target)
             reading.host = request.authority
-            reading.keep_alive, reading.upgrade = request.keep_alive, bool(request.upgrade)
+            reading.keep_alive = request.keep_alive
+            reading.upgrade = bool(request.upgrade)
         else:
             answer = parse_response(raw, _NAMES, self._bounds, self._method)
             length, lines = answer.length, answer.lines
             reading.start = (b"%d" % answer.status,)
-            reading.keep_alive, reading.upgrade = answer.keep_alive, bool(answer.upgrade)
+            reading.keep_alive = answer.keep_alive
+            reading.upgrade = bool(answer.upgrade)
         reading.fields = _split(lines)
         if length == CHUNKED:
             self._body = ChunkedBody(self._bounds)
@@ -148,7 +150,8 @@ class Ours:
             self._taken += end
             if self._body.done:
                 reading.trailers = _split(self._body.trailers)
-                reading.verdict, reading.end = Verdict.WHOLE, self._taken
+                reading.verdict = Verdict.WHOLE
+                reading.end = self._taken
         elif reading.until_close:
             reading.body += data
         else:
@@ -157,7 +160,8 @@ class Ours:
             reading.left -= len(payload)
             self._taken += len(payload)
             if not reading.left:
-                reading.verdict, reading.end = Verdict.WHOLE, self._taken
+                reading.verdict = Verdict.WHOLE
+                reading.end = self._taken
 
 
 def ours(data: bytes, bounds: Bounds, method: bytes | None, cuts: Sequence[int] = ()) -> Reading:
@@ -170,7 +174,8 @@ def ours(data: bytes, bounds: Bounds, method: bytes | None, cuts: Sequence[int] 
             begin = cut
     except MessageRefused as refused:
         reader.reading.verdict = Verdict.REFUSED
-        reader.reading.status, reader.reading.reason = refused.status, refused.reason
+        reader.reading.status = refused.status
+        reader.reading.reason = refused.reason
     return reader.reading
 
 
@@ -195,7 +200,8 @@ class _Callbacks:
 
     def on_headers_complete(self) -> None:
         if self.head is None:
-            self.head, self.seen = self.seen, []
+            self.head = self.seen
+            self.seen = []
 
     def on_body(self, body: bytes) -> None:
         if not self.whole:
@@ -244,14 +250,16 @@ def by_llhttp(data: bytes, end: int, method: bytes | None) -> Reading:
             reading.reason = f"{type(error).__name__}: {error}"
     said.parser = None
     if said.head is not None:
-        reading.fields, reading.trailers = said.head, said.seen
+        reading.fields = said.head
+        reading.trailers = said.seen
         if answers is not None:
             reading.start = (b"%d" % answers.get_status_code(),)
         else:
             reading.start = (sent, said.url)
     reading.body = said.body
     if said.whole:
-        reading.verdict, reading.keep_alive = Verdict.WHOLE, said.keeps
+        reading.verdict = Verdict.WHOLE
+        reading.keep_alive = said.keeps
         reading.end = fed - shift
     return reading
 
@@ -277,7 +285,8 @@ def by_h11(data: bytes, method: bytes | None) -> Reading:
         if reading.verdict is Verdict.WAITS and reading.start and method is not None:
             reading.until_close = _ends_with_connection(connection)
     except h11.RemoteProtocolError as error:
-        reading.verdict, reading.reason = Verdict.REFUSED, str(error)
+        reading.verdict = Verdict.REFUSED
+        reading.reason = str(error)
     if reading.verdict is Verdict.WHOLE:
         reading.end = len(data) - len(connection.trailing_data[0])
     return reading
@@ -294,7 +303,8 @@ def _follow(connection: h11.Connection, reading: Reading) -> None:
             reading.start = (b"%d" % event.status_code,)
             reading.fields = list(event.headers)
             if isinstance(event, h11.InformationalResponse):
-                reading.verdict, reading.keep_alive = Verdict.WHOLE, True
+                reading.verdict = Verdict.WHOLE
+                reading.keep_alive = True
                 return
         elif isinstance(event, h11.Data):
             reading.body += event.data

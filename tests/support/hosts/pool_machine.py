@@ -220,7 +220,8 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(host_id=hosts)
     def restart(self, host_id: str) -> None:
         speaker = self.speakers[host_id]
-        speaker.boot, speaker.sequence = speaker.boot + 1, 0
+        speaker.boot = speaker.boot + 1
+        speaker.sequence = 0
 
     @rule(host_id=hosts, ready=st.booleans())
     def lose_the_app(self, host_id: str, ready: bool) -> None:

@@ -105,7 +105,10 @@ def sidecar(
         loop.set_exception_handler(lambda _, context: faults.append(context))
         guard = None if guarded is None else WriteGuard("c1", lambda: guarded[0], guarded[1])
         made = Sidecar(
-            *(responder(), ("127.0.0.1", 0), ("127.0.0.1", to), raw),
+            responder(),
+            ("127.0.0.1", 0),
+            ("127.0.0.1", to),
+            raw,
             http2=http2,
             connections=connections,
             guard=guard,

@@ -35,7 +35,8 @@ class Accepted(Downstream):
     def __init__(self, accepted: socket.socket) -> None:
         self.socket = accepted
         self.socket.settimeout(PATIENCE)
-        self.buffer, self.got = bytearray(), bytearray()
+        self.buffer = bytearray()
+        self.got = bytearray()
         self.ended = ""
 
     def request_head(self) -> bytes:

@@ -14,8 +14,18 @@ def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
     """A host of shop that has been verified once."""
     state = HostState.HEALTHY if reason == "verified" else HostState.UNHEALTHY
     return HostRecord(
-        *(name, 1, "http://10.0.0.6:9000", KEY, ("shop",), ()),
-        *(100, "", "1", state, reason, 0.0),
+        name,
+        1,
+        "http://10.0.0.6:9000",
+        KEY,
+        ("shop",),
+        (),
+        100,
+        "",
+        "1",
+        state,
+        reason,
+        0.0,
         verified_at=1.0,
         detail=detail,
     )

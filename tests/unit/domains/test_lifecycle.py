@@ -123,7 +123,8 @@ def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) 
             case "wait":
                 world.pass_time(seconds)
         world.check()
-    world.silent, world.records = False, {APPS[0]}
+    world.silent = False
+    world.records = {APPS[0]}
     world.ask(APPS[0], True)
     world.look(APPS[0])
     assert world.holder == APPS[0]

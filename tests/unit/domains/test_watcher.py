@@ -167,7 +167,12 @@ async def test_a_slow_look_undoes_nothing_that_was_seen_since() -> None:
     world.now += 1
     other = Dns({"shop": PROVEN})
     second = DomainWatcher(
-        *(world.store, other, "eu", "gw-2", lambda: 1, lambda: world.now)  # type: ignore[arg-type]
+        world.store,
+        other,  # type: ignore[arg-type]
+        "eu",
+        "gw-2",
+        lambda: 1,
+        lambda: world.now,
     )
     await second.look(world.at())
     assert world.at().state is ClaimState.ACTIVE

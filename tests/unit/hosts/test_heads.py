@@ -271,8 +271,18 @@ def test_values_pass_unchanged() -> None:
 def test_kinds() -> None:
     """3.5: a caller's names are noted, marked or dropped; `_` is read as `-` and then dropped."""
     request = parse(
-        *(LINE, b"X-Read: 1", HOST, b"X-Drop: 1", b"X-Mark: 1", b"x-read:\t2 ", b"X-MARK: 2"),
-        *(b"X_Read: 3", b"X_Mark: 3", b"X_Drop: 3", b"X_Other: 4", b"x-mark: 5"),
+        LINE,
+        b"X-Read: 1",
+        HOST,
+        b"X-Drop: 1",
+        b"X-Mark: 1",
+        b"x-read:\t2 ",
+        b"X-MARK: 2",
+        b"X_Read: 3",
+        b"X_Mark: 3",
+        b"X_Drop: 3",
+        b"X_Other: 4",
+        b"x-mark: 5",
     )
     assert request.noted == {NOTED: b"1, 2"}
     assert request.lines == [HOST, b"X-Mark: 1", b"X-MARK: 2", b"X_Other: 4", b"x-mark: 5"]

@@ -183,9 +183,20 @@ def test_coding_in_http10() -> None:
 def test_lines() -> None:
     """3.5: order and duplicates pass; hop-by-hop and nominated lines go, marks stay right."""
     head = answer(
-        *(OK, b"X-Mark: 1", b"Upgrade: h2c", b"Set-Cookie: a", b"Connection: close, X-Own, Via"),
-        *(b"X-Drop: 1", b"x-own: 1", b"X-Mark: 2", b"Set-Cookie: b", b"Via: 1.1 v", b"X-Read: r"),
-        *(b"Content-Length: 1", b"X_Mark: 3", b"X-MARK: 4"),
+        OK,
+        b"X-Mark: 1",
+        b"Upgrade: h2c",
+        b"Set-Cookie: a",
+        b"Connection: close, X-Own, Via",
+        b"X-Drop: 1",
+        b"x-own: 1",
+        b"X-Mark: 2",
+        b"Set-Cookie: b",
+        b"Via: 1.1 v",
+        b"X-Read: r",
+        b"Content-Length: 1",
+        b"X_Mark: 3",
+        b"X-MARK: 4",
     )
     assert head.lines == [
         *(b"X-Mark: 1", b"Set-Cookie: a", b"X-Mark: 2", b"Set-Cookie: b", b"Via: 1.1 v"),

@@ -417,7 +417,8 @@ def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
     for published in reversed(captured):
         gateway.publish(published)
     assert gateway.pool.counters[MessageFault.REPLAYED] == len(captured)
-    gateway.h1.boot, gateway.h1.sequence = gateway.h1.boot + 1, 0
+    gateway.h1.boot = gateway.h1.boot + 1
+    gateway.h1.sequence = 0
     gateway.publish(gateway.encoded(gateway.h1, MessageKind.HEARTBEAT))
     for published in captured:
         gateway.publish(published)

@@ -91,7 +91,8 @@ def test_new_boot_counts_anew(play: Playbook, h1: Speaker) -> None:
     """1.2: The sequence rises within a boot; a higher boot id begins anew."""
     h1.sequence = 900
     play.routed(h1)
-    h1.boot, h1.sequence = 101, 0
+    h1.boot = 101
+    h1.sequence = 0
     actions = play.say(h1, HEARTBEAT, 5.0)
     assert verify(actions).address == h1.address
     assert play.at(h1).boot == 101
@@ -653,7 +654,8 @@ def test_an_app_that_goes_while_its_host_is_verified(play: Playbook, h1: Speaker
 def test_a_host_moves_while_its_app_is_away(play: Playbook, h1: Speaker) -> None:
     """2.2, 3.7: What serves nothing keeps no old address."""
     play.routed(h1)
-    h1.ready, h1.address = False, "http://10.0.0.2:8001"
+    h1.ready = False
+    h1.address = "http://10.0.0.2:8001"
     record = updated(play.say(h1, ANNOUNCE, 1.0))
     assert (record.address, record.pending_address) == (h1.address, None)
     h1.ready = True

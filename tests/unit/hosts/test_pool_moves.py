@@ -99,7 +99,8 @@ def test_host_moves_while_its_old_address_is_asked(
 def test_new_boot_at_a_new_address(play: Playbook, h1: Speaker) -> None:
     """2.2 and N04: What serves goes on serving when its host starts again elsewhere."""
     play.routed(h1)
-    h1.boot, h1.sequence = 101, 0
+    h1.boot = 101
+    h1.sequence = 0
     before, asked = moved(play, h1)
     assert asked.address == h1.address
     assert (play.at(h1).state, play.at(h1).address) == (HEALTHY, before)

@@ -47,7 +47,8 @@ def test_the_other_side_shows_its_identity_key() -> None:
 def test_older_versions_are_refused() -> None:
     """4.5: TLS 1.3, of which the key is a signed part, or no link."""
     old = sending()
-    old.minimum_version, old.maximum_version = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_2
+    old.minimum_version = ssl.TLSVersion.TLSv1_2
+    old.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
         _meet(receiving(_C1, "c1"), old)
 

@@ -185,7 +185,8 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
     gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
     await until(lambda: HOST in gateway.tunnels.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
-    gateway.siblings, gateway.hears_all = [], False
+    gateway.siblings = []
+    gateway.hears_all = False
     await asyncio.sleep(0.1)
     assert hosts() == [HOST], "so may one that is silent"
     gateway.hears_all = True

@@ -34,7 +34,14 @@ def pool() -> WorkerPool:
     tunnels = cast("HostTunnels", None)
     issuers = cast("IssuerSource", None)
     return WorkerPool(
-        *(settings, (), frozenset(), None, lambda _: None, lambda: None, tunnels, issuers),
+        settings,
+        (),
+        frozenset(),
+        None,
+        lambda _: None,
+        lambda: None,
+        tunnels,
+        issuers,
         as_json=False,
     )
 

@@ -125,7 +125,8 @@ async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reas
     """5: past the deadline it is 504, by whose clock ever; before it the first failure is told."""
     made = Entry()
     exchange = made.write(30.0 - left)
-    exchange.sent, exchange.failure = Sent.FULL, Reason.UPSTREAM_REFUSED
+    exchange.sent = Sent.FULL
+    exchange.failure = Reason.UPSTREAM_REFUSED
     head = b"HTTP/1.1 504 No\r\nX-Smartgw-Answer: failed=upstream_timeout; sent=full"
     told = parse_response(head, peer_response_names(), Bounds(), b"POST")
     made.path.reply(exchange, told, b"", True)

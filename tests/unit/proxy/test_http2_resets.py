@@ -37,7 +37,8 @@ class Wire:
             call_later=lambda _, do: self.later.append(do),
             create_future=Mock,
         )
-        self.loop, self.flushes = loop, FlushQueue(loop)
+        self.loop = loop
+        self.flushes = FlushQueue(loop)
         limits = ngh2.Configuration(stream_reset_rate_limit=(resets, 0))
         self.server = ngh2.Connection(ngh2.Role.SERVER, limits)
         self.server.initiate_connection()

@@ -23,7 +23,9 @@ class Watched:
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
     ) -> None:
-        self._tls, self._incoming, self._outgoing = tls, incoming, outgoing
+        self._tls = tls
+        self._incoming = incoming
+        self._outgoing = outgoing
         self.most = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -62,7 +64,8 @@ class Ends:
         self.handshakes = Mock(loop=SimpleNamespace(call_soon=self.soon.append))
         self.transport = TlsTransport(self.handshakes, accept, lambda _: self.above, None)
         self.transport.connection_made(self.socket)
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.client = trusting().wrap_bio(
             self.incoming, self.outgoing, server_hostname="a.smart-app.test"
         )

@@ -116,9 +116,14 @@ def test_preflight_for_no_names(asked: bytes) -> None:
 def test_answer_to_a_listed_origin() -> None:
     """3.9, R45: exactly one Access-Control-Allow-Origin, ours; the app's own fields are gone."""
     lines = completed(
-        *(LISTED, SHOP, b"Access-Control-Allow-Origin: *", b"X-A: 1"),
-        *(b"access-control-allow-credentials: false", b"Access-Control-Expose-Headers: X-A"),
-        *(b"ACCESS-CONTROL-ALLOW-ORIGIN: https://evil.example", b"X-B: 2"),
+        LISTED,
+        SHOP,
+        b"Access-Control-Allow-Origin: *",
+        b"X-A: 1",
+        b"access-control-allow-credentials: false",
+        b"Access-Control-Expose-Headers: X-A",
+        b"ACCESS-CONTROL-ALLOW-ORIGIN: https://evil.example",
+        b"X-B: 2",
     )
     assert lines[:2] == [b"X-A: 1", b"X-B: 2"]
     made = fields(lines)

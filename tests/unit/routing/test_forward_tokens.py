@@ -129,7 +129,7 @@ def _by_the_book(vector: dict[str, Any]) -> dict[str, str]:
         X25519PublicKey.from_public_bytes(_u_coordinate(keys[1]))
     )
     pair = b"smartgw/forward-key/v1" + _lengths(
-        *(vector["sender"].encode(), keys[0], vector["receiver"].encode(), keys[1])
+        vector["sender"].encode(), keys[0], vector["receiver"].encode(), keys[1]
     )
     secret = hashlib.blake2b(pair, key=shared, digest_size=32).digest()
     key_id = hashlib.blake2b(pair, digest_size=8).digest()

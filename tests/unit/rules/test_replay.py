@@ -32,7 +32,10 @@ def test_the_real_route_is_among_those_told(
         "user_agent": None,
     }
     found = table.find(
-        *(asked["method"].encode(), asked["host"].encode(), b"", asked["target"].encode()),
+        asked["method"].encode(),
+        asked["host"].encode(),
+        b"",
+        asked["target"].encode(),
         [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
     )
     real = found.route.name if isinstance(found, FoundRoute) else found.reason.value

@@ -117,7 +117,10 @@ def naive(
 def found(table: RouteTable, asked: dict[str, Any]) -> tuple[str | None, tuple[str, ...]]:
     """Return the name of the route that the table finds, or the methods that would have one."""
     result = table.find(
-        *(asked["method"].encode(), asked["host"].encode(), b"", asked["target"].encode()),
+        asked["method"].encode(),
+        asked["host"].encode(),
+        b"",
+        asked["target"].encode(),
         [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
     )
     if isinstance(result, FoundRoute):

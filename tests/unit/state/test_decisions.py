@@ -62,7 +62,8 @@ class Disk:
     """A folder, and a state that changes."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.desired = folder, STATE
+        self.folder = folder
+        self.desired = STATE
         self.kept = self.process()
 
     def process(self) -> LastDesired:

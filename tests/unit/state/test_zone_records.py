@@ -32,7 +32,10 @@ PLACES = st.integers(0, 3).flatmap(
 COUNTS = st.integers(0, (1 << 32) - 1)
 HEADS = st.builds(
     ZoneHead,
-    *(ORIGINS, COUNTS, COUNTS, COUNTS),
+    ORIGINS,
+    COUNTS,
+    COUNTS,
+    COUNTS,
     st.binary(max_size=200),
     st.just(()) | PLACES,
 )

@@ -42,7 +42,8 @@ class World(ZoneSurvey):
         self.cut_off = self.silent = False
         self.bogus = 0
         self.refusals = Counter[str]()
-        self.copy, self._refreshed = zone(f"www {TTL} A 192.0.2.1\n"), self.now
+        self.copy = zone(f"www {TTL} A 192.0.2.1\n")
+        self._refreshed = self.now
         self._wishes: dict[int, tuple[bytes, ...]] = {}
         self._cached_ds: dict[tuple[bytes, ...], int] = {}
         self._cached_zones: dict[tuple[frozenset[int], int, int], int] = {}

@@ -220,12 +220,12 @@ class Control:
     ) -> None:
         self._base_domains = base_domains
         self._before_deletion = before_deletion
-        self._apps = Records(durable, audit, RecordKind.APPS, "app", self._app_json)
+        self._apps = Records(durable, audit, kind=RecordKind.APPS, name="app", shown=self._app_json)
         self._enrolments = Records(
-            durable, audit, RecordKind.ENROLMENTS, "enrolment", _enrolment_json
+            durable, audit, kind=RecordKind.ENROLMENTS, name="enrolment", shown=_enrolment_json
         )
         self._tokens = Records(
-            durable, audit, RecordKind.TOKENS, "enrolment_token", self._token_json
+            durable, audit, kind=RecordKind.TOKENS, name="enrolment_token", shown=self._token_json
         )
         self._dialled = dialled
         self._durable = durable
@@ -339,11 +339,11 @@ class Control:
         token = EnrolmentToken(
             token_id,
             wanted.digest,
-            tuple(wanted.apps),
-            wanted.uses,
-            models.unix_of(wanted.expires),
-            wanted.prefix,
-            cluster,
+            apps=tuple(wanted.apps),
+            uses=wanted.uses,
+            expires=models.unix_of(wanted.expires),
+            prefix=wanted.prefix,
+            cluster=cluster,
             ephemeral=wanted.ephemeral,
         )
         durable = self._durable()

@@ -19,7 +19,7 @@ from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.api import HOSTS_AT_ONCE
 from smartgw.features.apps.api.models import PolicyResource
 from smartgw.proxy.explain import Question

@@ -214,7 +214,7 @@ class RulesApi:
     ) -> None:
         self._durable = durable
         self._plugins = plugins
-        self._records = Records(durable, audit, RecordKind.RULES, "rules", _summary)
+        self._records = Records(durable, audit, kind=RecordKind.RULES, name="rules", shown=_summary)
         self._aside = TenantExecutor()
         self.bounds: tuple[Bound, ...] = (
             (READ_RULES, self._read),

@@ -188,7 +188,9 @@ def change(
     wanted = {name: before[name] for name in MEMBERS if name in before}
     wanted |= changed(before)
     condition = {"If-None-Match": "*"} if new else {"If-Match": str(read.etag)}
-    return ask_any([where], "PUT", path + query, wanted, condition)[1]
+    return ask_any(
+        gateways=[where], method="PUT", path=path + query, body=wanted, fields=condition
+    )[1]
 
 
 def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespace) -> int:

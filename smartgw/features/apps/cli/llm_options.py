@@ -46,13 +46,17 @@ _OPTIONS: Final = {
     "output": _Option("TOKENS", _number, "output cap for calls that set none"),
     "cap": _Option("FIELD", str, "field for that cap: max_tokens or max_completion_tokens"),
     "bytes_per_token": _Option("N", _number, "prompt bytes that are estimated as one token"),
-    "weights": _Option("KIND=UNITS", None, "units per input, cached and output token"),
+    "weights": _Option("KIND=UNITS", parse=None, help="units per input, cached and output token"),
     "model": _Option("NAME", str, "model name to send to the hosts instead of the client's"),
     "paths": _Option(
-        "OPERATION=UNITS", None, "more operations with a fixed price: 'POST /v1/audio/speech=500'"
+        "OPERATION=UNITS",
+        parse=None,
+        help="more operations with a fixed price: 'POST /v1/audio/speech=500'",
     ),
     "prices": _Option(
-        "MODEL:KIND=AMOUNT", None, "prices per million tokens: llama:input=0.15 llama:output=0.6"
+        "MODEL:KIND=AMOUNT",
+        parse=None,
+        help="prices per million tokens: llama:input=0.15 llama:output=0.6",
     ),
 }
 

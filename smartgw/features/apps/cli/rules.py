@@ -72,9 +72,13 @@ def run(args: argparse.Namespace) -> int:
     if args.file:
         file = _RulesFile(args.file, args.app)
         body = json.dumps(file.rules, default=str).encode()
-        answer = ask_any(gateways, "PUT", path + query, body, {"Content-Type": "application/json"})[
-            1
-        ]
+        answer = ask_any(
+            gateways,
+            method="PUT",
+            path=path + query,
+            body=body,
+            fields={"Content-Type": "application/json"},
+        )[1]
         if faults := answer.detail("faults"):
             raise file.invalid((one["pointer"], one["message"]) for one in faults)
         if pointer := answer.detail("pointer"):

@@ -49,8 +49,11 @@ class Orderer:
     ) -> None:
         self.authorities = authorities
         self._settings = settings
-        self._vault, self._proofs, self._wall = vault, proofs, wall
-        self.looks, self._witnesses = looks, witnesses
+        self._vault = vault
+        self._proofs = proofs
+        self._wall = wall
+        self.looks = looks
+        self._witnesses = witnesses
         self._ordering = WeakValueDictionary[str, asyncio.Lock]()
 
     async def order(
@@ -148,7 +151,9 @@ class Orderer:
         if not fault and (site.way is Way.HTTP or site.shown_at is not None):
             open_ways.add(site.way)
         found = admit(
-            Wanted(name, True, False, 0.0, renews=record.renews(self._wall())),
+            Wanted(
+                name, served=True, retired=False, next_at=0.0, renews=record.renews(self._wall())
+            ),
             self._wall(),
             on=True,
             others=(),
@@ -227,12 +232,12 @@ class Orderer:
         issues = [at for at in record.issues if at > now - 7 * DAY]
         return CertificateRecord(
             record.names,
-            found.chain.decode(),
-            self._vault.seal(certificate_key(record.names[0]), key),
-            identifier(found.chain),
-            int(found.not_before),
-            int(found.not_after),
-            authority,
+            chain=found.chain.decode(),
+            key=self._vault.seal(certificate_key(record.names[0]), key),
+            id=identifier(found.chain),
+            not_before=int(found.not_before),
+            not_after=int(found.not_after),
+            authority=authority,
             lately=record.lately,
             issues=(*issues, int(now))[-MOST_ISSUES:],
             unseen=record.unseen,

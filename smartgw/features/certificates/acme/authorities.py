@@ -44,7 +44,9 @@ class Authorities:
         wall: Callable[[], float],
     ) -> None:
         self._settings = settings
-        self._bucket, self._vault, self._wall = bucket, vault, wall
+        self._bucket = bucket
+        self._vault = vault
+        self._wall = wall
         self._making = asyncio.Lock()
         self._accounts: dict[str, Account] = {}
         self._account_key = b""
@@ -72,7 +74,13 @@ class Authorities:
                 (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
                 None,
             )
-            account = Account(url, key[0], certs.authority_ca, external, certs.contact)
+            account = Account(
+                directory=url,
+                key=key[0],
+                ca_file=certs.authority_ca,
+                external=external,
+                contact=certs.contact,
+            )
             self._accounts[authority] = account
         return account
 

@@ -43,7 +43,8 @@ class DnsProofs:
         authority: Authority,
         updated: Callable[[], Sequence[UpdatedZone]] = tuple,
     ) -> None:
-        self._nameserver, self._updated = nameserver, updated
+        self._nameserver = nameserver
+        self._updated = updated
         self._authority = authority
 
     async def place(self, domain: str) -> str | None:

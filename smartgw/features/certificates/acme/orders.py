@@ -122,10 +122,17 @@ class CertificateOrders:
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._settings = settings
-        self._bucket, self._vault, self._proofs = bucket, vault, proofs
-        self._orderer, self._witnesses, self._windows = orderer, witnesses, windows
-        self._desired, self._brought, self._serve = desired, brought, serve
-        self._sleeping, self._wall = sleeping, wall
+        self._bucket = bucket
+        self._vault = vault
+        self._proofs = proofs
+        self._orderer = orderer
+        self._witnesses = witnesses
+        self._windows = windows
+        self._desired = desired
+        self._brought = brought
+        self._serve = serve
+        self._sleeping = sleeping
+        self._wall = wall
         self._wake = asyncio.Event()
         self.authorities = orderer.authorities
         self._tenants = TenantSites()
@@ -504,11 +511,11 @@ class CertificateOrders:
         found = read(chain, key, self._wall(), names, reject_unrelated=True)
         record = CertificateRecord(
             names,
-            found.chain.decode(),
-            self._vault.seal(record_key, key),
-            identifier(found.chain),
-            int(found.not_before),
-            int(found.not_after),
+            chain=found.chain.decode(),
+            key=self._vault.seal(record_key, key),
+            id=identifier(found.chain),
+            not_before=int(found.not_before),
+            not_after=int(found.not_after),
             lately=() if known is None else known.record.lately,
             by_operator=True,
         )

@@ -22,7 +22,9 @@ class OwnLook:
     """
 
     def __init__(self, authority: Authority, judge: Judge, port: Callable[[], int]) -> None:
-        self._authority, self._judge, self._port = authority, judge, port
+        self._authority = authority
+        self._judge = judge
+        self._port = port
 
     async def over_http(self, name: str, token: str, answer: str) -> str:
         """Return what is wrong at one of the addresses of a hostname, or "" if all have the answer.

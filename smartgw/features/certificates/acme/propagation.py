@@ -67,12 +67,16 @@ class Witnesses:
         shown: Callable[[], Callable[[], bool]],
         look: Look,
     ) -> None:
-        self._bucket, self._shown, self._look = bucket, shown, look
-        self._own, self._key = own, _key(own.gateway)
+        self._bucket = bucket
+        self._shown = shown
+        self._look = look
+        self._own = own
+        self._key = _key(own.gateway)
         self._others: dict[str, tuple[float, Witness]] = {}
         self._silent: set[str] = set()
         self._looks: set[asyncio.Task[None]] = set()
-        self._wake, self._heard = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._heard = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:

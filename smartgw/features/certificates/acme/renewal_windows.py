@@ -39,7 +39,9 @@ class RenewalWindows:
         witnesses: Witnesses,
         wall: Callable[[], float],
     ) -> None:
-        self._bucket, self._authorities, self._witnesses = bucket, authorities, witnesses
+        self._bucket = bucket
+        self._authorities = authorities
+        self._witnesses = witnesses
         self._wall = wall
         self._due: list[tuple[float, str, str]] = []
         self._followed: dict[str, str] = {}

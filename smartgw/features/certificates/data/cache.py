@@ -32,7 +32,8 @@ class SleepingCertificates:
     def __init__(self, path: Path, vault: Vault) -> None:
         self.path = path
         self.locked = ""
-        self._records, self._vault = RecordReader(path), vault
+        self._records = RecordReader(path)
+        self._vault = vault
         self._awake: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
         self._found: dict[str, list[Certificate]] = {}
         self._until = 0.0
@@ -42,7 +43,8 @@ class SleepingCertificates:
         """Return the certificates that cover a hostname in lower case."""
         now = time.monotonic()
         if now > self._until or len(self._found) >= _MAX_AWAKE:
-            self._found, self._until = {}, now + _MEMORY
+            self._found = {}
+            self._until = now + _MEMORY
         found = self._found.get(hostname)
         if found is None:
             parent = hostname.partition(".")[2]
@@ -85,8 +87,10 @@ class SleepingCertificates:
             if not record.chain:
                 return None
             return read(
-                *(record.chain.encode(), self._vault.open(key, record.key)),
-                *(time.time(), record.names),
+                record.chain.encode(),
+                self._vault.open(key, record.key),
+                time.time(),
+                record.names,
                 by_operator=record.by_operator,
                 out_of_date=True,
             )

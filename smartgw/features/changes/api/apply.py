@@ -23,7 +23,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody
 from smartgw.control.api.tenant_admission import TenantExecutor
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.events import named
 from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.apps.api.rules import advice_for, read_body
@@ -140,7 +140,9 @@ class ApplyApi:
     def __init__(
         self, gateway: GatewayView, audit: Audit, deletions: Deletions, zones: ZonesApi
     ) -> None:
-        self._gateway, self._audit, self._deletions = gateway, audit, deletions
+        self._gateway = gateway
+        self._audit = audit
+        self._deletions = deletions
         self._zones = zones
         self._aside = TenantExecutor()
         self._rollouts = RolloutsApi(gateway, audit)
@@ -183,7 +185,7 @@ class ApplyApi:
         is_rollout = body.rollout is not None
         if body.manager is None or document.faults:
             return _Planned(
-                document, assignments_for_apply(document, desired, None, rollout=is_rollout)
+                document, assignments_for_apply(document, desired, manager=None, rollout=is_rollout)
             )
         tenants = None if call.tenants is None else tuple(sorted(call.tenants))
         manager = Manager(body.manager, tenants)

@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.changes.managers import is_live
 from smartgw.features.changes.references import References
 from smartgw.routing.access_policy import OPEN

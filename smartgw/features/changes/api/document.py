@@ -267,7 +267,9 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
 
 
 def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> None:
-    claim = requested_claim(None, domain, check_app_id(entry.app), mapped=entry.mapped)
+    claim = requested_claim(
+        before=None, domain=domain, app_id=check_app_id(entry.app), mapped=entry.mapped
+    )
     document.wanted[key_of(claim)] = claim
     if entry.source is not None:
         document.sources[key_of(claim)] = entry.source

@@ -18,7 +18,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
 )
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import GatewayReport, Presence
 
 _VERSION = "5f1d7a84db735b3a1b1d9c2a"
@@ -91,7 +91,13 @@ class GatewaysApi:
             ("degraded", "1 for a gateway that refuses a change, is behind, or is silent."),
         ):
             values = {name: int(row[member] or 0) for name, row in rows.items()}
-            yield by_label(f"smartgw_gateway_{member}", text, "reporter", values, "gauge")
+            yield by_label(
+                name=f"smartgw_gateway_{member}",
+                help=text,
+                label="reporter",
+                values=values,
+                kind="gauge",
+            )
 
     async def _list(self, call: Call) -> Reply:
         call.need()

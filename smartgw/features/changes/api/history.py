@@ -9,7 +9,7 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError, rfc3339
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.changes.history import last_changes
 from smartgw.state.interface import DurableState, StateUnavailable

@@ -211,7 +211,9 @@ def _manager_required(default: str | None) -> str:
 def _post(gateways: Sequence[ApiEndpoint], query: str, document: object) -> ApiAnswer:
     body = json.dumps(document, default=str, separators=(",", ":")).encode()
     headers = {"Content-Type": "application/json"}
-    return ask_any(gateways, "POST", f"/api/v3/changes{query}", body, headers)[1]
+    return ask_any(
+        gateways, method="POST", path=f"/api/v3/changes{query}", body=body, fields=headers
+    )[1]
 
 
 def _files(name: str) -> list[str]:

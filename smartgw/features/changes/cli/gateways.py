@@ -40,9 +40,12 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     gateways = {f"{one['cluster']}/{one['gateway']}": one for one in found["gateways"]}
     rows = [
         (
-            *(name, one["status"], one["mode"]),
+            name,
+            one["status"],
+            one["mode"],
             "-" if one["generation"] is None else str(one["generation"]),
-            *((one["version"] or "-")[:12], one["release"]),
+            (one["version"] or "-")[:12],
+            one["release"],
             f"{duration(one.get('last_seen_seconds', 0))} ago",
         )
         for name, one in gateways.items()

@@ -51,7 +51,8 @@ class Sheet(ModalScreen[None]):
 
     def __init__(self, title: str, text: str) -> None:
         super().__init__()
-        self._title, self._text = title, text
+        self._title = title
+        self._text = text
 
     def compose(self) -> ComposeResult:
         yield Static(f"{self._title}   (Escape: back)\n", markup=False, id="title")
@@ -221,7 +222,9 @@ class Top(App[None]):
         self._draw()
 
     def _open(self, view: View) -> None:
-        self._view, self._shown, self._column = view, None, None
+        self._view = view
+        self._shown = None
+        self._column = None
         names = (f"[{one.title}]" if one is view else f" {one.title} " for one in VIEWS)
         self.query_one("#views", Static).update(Text("".join(names) + "   ? keys"))
         self._draw_heads()

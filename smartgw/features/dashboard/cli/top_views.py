@@ -140,15 +140,15 @@ def _problems(told: Sequence[Answers]) -> Iterator[ViewRow]:
     for one in present_problems(one["problems"] for one in told):
         subject = one["subject"]
         yield ViewRow(
-            f"{one['id']} {subject['kind']} {subject['name']}",
-            one["severity"] != "info",
-            (
+            key=f"{one['id']} {subject['kind']} {subject['name']}",
+            wrong=one["severity"] != "info",
+            cells=(
                 f"{_SIGNS[one['severity']]} {one['severity']}",
                 Lasting(one["seconds"]),
                 one["message"],
             ),
-            f"{one['message']} {one['effect']}\nNext: {one['next']}",
-            ("status",),
+            text=f"{one['message']} {one['effect']}\nNext: {one['next']}",
+            more=("status",),
         )
 
 
@@ -162,13 +162,13 @@ def _hosts(told: Sequence[Answers]) -> Iterator[ViewRow]:
             reason = host["reason"] + (f" ({host['detail']})" if host["detail"] else "")
             undo = ["--undo"] if state == "drained" else []
             yield ViewRow(
-                f"{cluster} {host_id}",
-                state not in ("healthy", "drained"),
-                (host_id, cluster, state, Lasting(host["since_seconds"]), reason),
-                f"{host_id} at {host['address']} serves {', '.join(host['apps']) or 'no app'}: "
+                key=f"{cluster} {host_id}",
+                wrong=state not in ("healthy", "drained"),
+                cells=(host_id, cluster, state, Lasting(host["since_seconds"]), reason),
+                text=f"{host_id} at {host['address']} serves {', '.join(host['apps']) or 'no app'}: "
                 f"{state}, {reason}",
-                ("hosts", host_id),
-                _command("drain", "--host", host_id, *undo, *there),
+                more=("hosts", host_id),
+                change=_command("drain", "--host", host_id, *undo, *there),
             )
 
 
@@ -192,12 +192,12 @@ def _app(app_id: str, cluster: str, hosts: Mapping[str, int], known: Mapping[str
     state, names = known["state"], ", ".join(known["served"])
     change = {"active": "suspend", "suspended": "resume", "retired": "resume"}.get(state, "set")
     return ViewRow(
-        f"{cluster} {app_id}",
-        bool(hosts) and not hosts.get("healthy"),
-        (app_id, cluster, state, healthy, names),
-        f"{app_id} has {healthy} hosts in {cluster}. {names}",
-        ("explain", app_id) if change == "set" else ("apps", "show", app_id),
-        _command("apps", change, app_id),
+        key=f"{cluster} {app_id}",
+        wrong=bool(hosts) and not hosts.get("healthy"),
+        cells=(app_id, cluster, state, healthy, names),
+        text=f"{app_id} has {healthy} hosts in {cluster}. {names}",
+        more=("explain", app_id) if change == "set" else ("apps", "show", app_id),
+        change=_command("apps", change, app_id),
     )
 
 
@@ -207,7 +207,7 @@ def _clusters(told: Sequence[Answers]) -> Iterator[ViewRow]:
         cluster, state, gateways, *_ = cells
         wrong = state not in ("active", "alone")
         text = f"{cluster} is {state}; its gateways: {gateways}"
-        yield ViewRow(cluster, wrong, cells, text, ("explain", cluster))
+        yield ViewRow(key=cluster, wrong=wrong, cells=cells, text=text, more=("explain", cluster))
 
 
 def _domains(told: Sequence[Answers]) -> Iterator[ViewRow]:
@@ -216,12 +216,12 @@ def _domains(told: Sequence[Answers]) -> Iterator[ViewRow]:
             wrong = one["mapped"] and not one["served"]
             state = "served" if one["served"] else f"{one['state']}, not served"
             yield ViewRow(
-                f"{one['domain']} {one['app_id']}",
-                wrong,
-                (one["domain"], one["app_id"], state, one["hint"]),
-                f"{one['domain']} of {one['app_id']} is {state}. {one['hint']}",
-                ("domains", "show", one["domain"]),
-                _command("domains", "check" if wrong else "remove", one["domain"]),
+                key=f"{one['domain']} {one['app_id']}",
+                wrong=wrong,
+                cells=(one["domain"], one["app_id"], state, one["hint"]),
+                text=f"{one['domain']} of {one['app_id']} is {state}. {one['hint']}",
+                more=("domains", "show", one["domain"]),
+                change=_command("domains", "check" if wrong else "remove", one["domain"]),
             )
 
 
@@ -231,12 +231,12 @@ def _certificates(told: Sequence[Answers]) -> Iterator[ViewRow]:
             why = ": ".join(filter(None, (one["reason"], one["hint"])))
             ends = (one["not_after"] or "-")[:10]
             yield ViewRow(
-                one["name"],
-                one["state"] in ("failing", "missing"),
-                (one["name"], one["state"], ends, why),
-                f"{one['name']} is {one['state']} and ends {ends}. {why}",
-                ("certs", "show", one["name"]),
-                _command("certs", "renew", one["name"]),
+                key=one["name"],
+                wrong=one["state"] in ("failing", "missing"),
+                cells=(one["name"], one["state"], ends, why),
+                text=f"{one['name']} is {one['state']} and ends {ends}. {why}",
+                more=("certs", "show", one["name"]),
+                change=_command("certs", "renew", one["name"]),
             )
 
 
@@ -248,7 +248,12 @@ def _events(told: Sequence[Answers]) -> Iterator[ViewRow]:
         if len(told) == 1 or event["kind"] != "elsewhere"
     ]
     for time, number, endpoint, text in sorted(events, reverse=True)[:MOST]:
-        yield ViewRow(f"{endpoint} {number}", False, (time[:19].replace("T", " "), text), text)
+        yield ViewRow(
+            f"{endpoint} {number}",
+            wrong=False,
+            cells=(time[:19].replace("T", " "), text),
+            text=text,
+        )
 
 
 def _is_part(page: Mapping[str, Any]) -> bool:

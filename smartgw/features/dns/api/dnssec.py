@@ -59,32 +59,57 @@ _UNSAFE = ResponseSpec(409, "The step could make answers bogus.", models.Error)
 _AWAY = ResponseSpec(503, "The zones are not known, or cannot be changed now.", models.Error)
 
 READ_SIGNING = Operation(
-    *("read_signing", "GET", _PATH, "The keys of a zone"),
+    "read_signing",
+    "GET",
+    _PATH,
+    "The keys of a zone",
     "With the DS for the registrar. Private keys are never shown.",
-    *("zones", Access.SERVICE, (_STATE, _AWAY)),
+    "zones",
+    Access.SERVICE,
+    (_STATE, _AWAY),
 )
 SIGN_ZONE = Operation(
-    *("sign_zone", "PUT", _PATH, "Sign a zone"),
+    "sign_zone",
+    "PUT",
+    _PATH,
+    "Sign a zone",
     "Safe to repeat. `force` offers the DS at once, for a zone that no resolver has cached.",
-    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    "zones",
+    Access.SERVICE,
+    (_STATE, _UNSAFE, _AWAY),
     query=Forced,
 )
 ROLL_ZONE_KEY = Operation(
-    *("roll_zone_key", "POST", f"{_PATH}/roll", "Replace the key of a zone"),
+    "roll_zone_key",
+    "POST",
+    f"{_PATH}/roll",
+    "Replace the key of a zone",
     "Both keys sign until the old DS has left all caches. During that, `force` drops the old key.",
-    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    "zones",
+    Access.SERVICE,
+    (_STATE, _UNSAFE, _AWAY),
     query=Forced,
 )
 UNSIGN_ZONE = Operation(
-    *("unsign_zone", "DELETE", _PATH, "Stop signing a zone"),
+    "unsign_zone",
+    "DELETE",
+    _PATH,
+    "Stop signing a zone",
     "409 `ds_present` until the DS has been away from the parent for its TTL.",
-    *("zones", Access.SERVICE, (_STATE, _UNSAFE, _AWAY)),
+    "zones",
+    Access.SERVICE,
+    (_STATE, _UNSAFE, _AWAY),
     query=Unsigning,
 )
 CHECK_ZONE = Operation(
-    *("check_zone", "GET", "/api/v3/dns/zones/{zone}/check", "Check a zone at its name servers"),
+    "check_zone",
+    "GET",
+    "/api/v3/dns/zones/{zone}/check",
+    "Check a zone at its name servers",
     "Asks each name server for the serial, and each server of the parent for the DS.",
-    *("zones", Access.SERVICE, (ResponseSpec(200, "Their answers.", ZoneCheck), _AWAY)),
+    "zones",
+    Access.SERVICE,
+    (ResponseSpec(200, "Their answers.", ZoneCheck), _AWAY),
 )
 
 
@@ -92,7 +117,8 @@ class DnssecApi:
     """The operations are in `bounds`."""
 
     def __init__(self, writes: ZoneWrites, audit: Audit) -> None:
-        self._writes, self._audit = writes, audit
+        self._writes = writes
+        self._audit = audit
         self.bounds: tuple[Bound, ...] = (
             (READ_SIGNING, self._read),
             (SIGN_ZONE, self._sign),

@@ -320,7 +320,7 @@ def change_of(wanted: RRsetChange, pointer: str) -> Change:
         with faults:
             rdtype = _read(read_type, wanted.type, f"{pointer}/type")
         faults.tell()
-        return Change(owner, rdtype, None)
+        return Change(owner, rdtype, rrset=None)
     if wanted.ttl is None:
         others = _each_fault(wanted.name, wanted.type, wanted.rdata, pointer)
         raise BadBody((f"{pointer}/ttl", "needed with rdata"), *others)

@@ -441,8 +441,8 @@ def _check(
     match: Tags | None, none_match: Tags | None, now: Version | None, *, there: bool
 ) -> None:
     etag = None if now is None else etag_of(now.head)
-    if not holds(match, None, etag):
+    if not holds(match, if_none_match=None, current=etag):
         shown = "does not exist" if etag is None else f"is at {etag}"
         raise ApiError(412, "precondition_failed", f"the zone {shown}; read it again")
-    if not holds(None, none_match, etag if there else None):
+    if not holds(if_match=None, if_none_match=none_match, current=etag if there else None):
         raise ApiError(412, "precondition_failed", "it is there already; read it again")

@@ -295,7 +295,7 @@ class ZonesApi:
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
-            return Reply(None, 304, etag)
+            return Reply(body=None, status=304, etag=etag)
         return Reply(zone_json(version, self._writes.known()), 200, etag)
 
     async def _put(self, call: Call) -> Reply:
@@ -328,7 +328,7 @@ class ZonesApi:
             with faults:
                 changes.append(change_of(each, f"/changes/{number}"))
         faults.tell()
-        return await self._edit(call, origin, changes, "zone.change", {})
+        return await self._edit(call, origin, changes, action="zone.change", what={})
 
     async def _delete(self, call: Call) -> Reply:
         force = is_set(call.query.force)
@@ -387,7 +387,7 @@ class ZonesApi:
             raise unknown_rrset(owner, rdtype)
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
-            return Reply(None, 304, etag)
+            return Reply(body=None, status=304, etag=etag)
         (shown,) = await self._shown([(entry.owner, rrset)])
         return Reply(shown, 200, etag)
 
@@ -401,14 +401,24 @@ class ZonesApi:
         origin = origin_of(call)
         owner, rdtype = place_of(call)
         wanted: zone_forms.RRsetWrite = call.body
-        change = rrset_of(text_of(owner), type_text(rdtype), wanted.ttl, wanted.rdata, "")
-        return await self._edit(call, origin, [change], "rrset.put", subject_of(owner, rdtype))
+        change = rrset_of(
+            name=text_of(owner),
+            rdtype=type_text(rdtype),
+            ttl=wanted.ttl,
+            rdata=wanted.rdata,
+            pointer="",
+        )
+        return await self._edit(
+            call, origin, changes=[change], action="rrset.put", what=subject_of(owner, rdtype)
+        )
 
     async def _delete_rrset(self, call: Call) -> Reply:
         origin = origin_of(call)
         owner, rdtype = place_of(call)
-        change = Change(owner, rdtype, None)
-        return await self._edit(call, origin, [change], "rrset.delete", subject_of(owner, rdtype))
+        change = Change(owner, rdtype, rrset=None)
+        return await self._edit(
+            call, origin, changes=[change], action="rrset.delete", what=subject_of(owner, rdtype)
+        )
 
     async def _edit(
         self,
@@ -450,7 +460,7 @@ class ZonesApi:
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
-            return Reply(None, 304, etag)
+            return Reply(body=None, status=304, etag=etag)
         zone = version.served if is_set(call.query.signed) else version.zone
         # Parts has a zone of many octets, also in few records.
         if zone.records > LARGE or version.contents or zone is version.signed:
@@ -482,7 +492,7 @@ class ZonesApi:
             if before is not None:
                 zone = keep_ds(self._writes.known().zones.catalog, before.zone, zone)
                 zone = following(before.zone, zone)
-            return Plan(zone, None, advice)
+            return Plan(zone, changes=None, advice=advice)
 
         return await self._writes.change(
             call,
@@ -545,7 +555,14 @@ class ZonesApi:
             soa = zone_forms.ZoneWrite(nameservers=["."])
             times = [getattr(soa, name) for name in SOA_TIMES]
             contact = contact_of(soa.contact, base)
-            made = apex(base, servers, contact, soa.ttl, times, self._first_serial())
+            made = apex(
+                origin=base,
+                servers=servers,
+                contact=contact,
+                ttl=soa.ttl,
+                times=times,
+                serial=self._first_serial(),
+            )
             if given is None:
                 made += records(servers[0])
             return Plan(build(base, made + wildcard), None)

@@ -78,9 +78,11 @@ ACTIONS = {
     ),
     "make": action(
         "make a zone, or say who serves it",
-        *(_DRY_RUN, _ZONE),
+        _DRY_RUN,
+        _ZONE,
         argument(
-            *("--nameserver", "-n"),
+            "--nameserver",
+            "-n",
             action="append",
             required=True,
             metavar="NAME",
@@ -90,7 +92,8 @@ ACTIONS = {
     ),
     "set": action(
         "set the records of one type at a name",
-        *(_DRY_RUN, _ZONE),
+        _DRY_RUN,
+        _ZONE,
         argument("name", metavar="NAME"),
         argument("type", metavar="TYPE"),
         argument("rdata", metavar="RDATA", nargs="+", help="of one record each"),
@@ -98,7 +101,8 @@ ACTIONS = {
     ),
     "delete": action(
         "delete records, or a whole zone",
-        *(_DRY_RUN, _ZONE),
+        _DRY_RUN,
+        _ZONE,
         argument("name", metavar="NAME", nargs="?"),
         argument("type", metavar="TYPE", nargs="?"),
         argument("--force", action="store_true", help="a signed zone, even if its parent has a DS"),
@@ -240,7 +244,7 @@ def _show(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
 
 def _export(gateways: Sequence[ApiEndpoint], args: argparse.Namespace) -> None:
     path = f"{_path(args.zone)}/file{'?signed=true' if args.signed else ''}"
-    answer = ask_any(gateways, "GET", path, None, {"Accept": MASTER})[1]
+    answer = ask_any(gateways, method="GET", path=path, body=None, fields={"Accept": MASTER})[1]
     text: bytes = known.found(gateways, _dotted(args.zone), answer)
     try:
         if args.output is not None:
@@ -325,7 +329,9 @@ def _read(path: Path) -> bytes:
 
 def _send_file(gateways: Sequence[ApiEndpoint], zone: str, data: bytes, query: str) -> ApiAnswer:
     fields = {"Content-Type": MASTER}
-    return ask_any(gateways, "PUT", f"{_path(zone)}/file{query}", data, fields)[1]
+    return ask_any(
+        gateways, method="PUT", path=f"{_path(zone)}/file{query}", body=data, fields=fields
+    )[1]
 
 
 # ---- telling ----

@@ -37,7 +37,16 @@ examples:
   smartgw keys revoke k3v9x0q2m7ab
 """
 ARGUMENTS = GATEWAY
-MEMBERS: Final = (*("apps", "scopes", "models", "groups", "budget", "expires", "labels", "tenant"),)
+MEMBERS: Final = (
+    "apps",
+    "scopes",
+    "models",
+    "groups",
+    "budget",
+    "expires",
+    "labels",
+    "tenant",
+)
 """What can be written of a key."""
 _PATH: Final = "/api/v3/keys"
 
@@ -45,7 +54,7 @@ _PATH: Final = "/api/v3/keys"
 def run(args: argparse.Namespace) -> int:
     gateways = endpoints(args)
     if args.action == "list":
-        found = listed(gateways, _PATH, "keys", None)
+        found = listed(gateways, _PATH, "keys", wanted=None)
         tell(found, [*outdated(found), *_table(found["keys"])], as_json=args.json)
         return name_absent("keys", gateways)
     if args.action == "create":
@@ -77,7 +86,11 @@ def _look(gateways: Sequence[ApiEndpoint], path: str, args: argparse.Namespace) 
             named["budget"] = (key["budget"] or {}) | named["budget"]
         wanted = {name: key[name] for name in MEMBERS} | named
         condition = {"If-Match": str(read.etag)}
-        key = known.found(gateways, args.key, ask_any([where], "PUT", path, wanted, condition)[1])
+        key = known.found(
+            gateways,
+            args.key,
+            ask_any(gateways=[where], method="PUT", path=path, body=wanted, fields=condition)[1],
+        )
     tell(key, _members(key), as_json=args.json)
     return 0
 

@@ -27,8 +27,17 @@ _LONG: Final = 256
 """Characters from which on a string of a file may be base64 alone."""
 _FILES: Final = frozenset(
     (
-        *(b"image", b"image_url", b"input_image", b"input_audio", b"audio_url", b"input_video"),
-        *(b"video_url", b"file", b"input_file", b"document", b"computer_screenshot"),
+        b"image",
+        b"image_url",
+        b"input_image",
+        b"input_audio",
+        b"audio_url",
+        b"input_video",
+        b"video_url",
+        b"file",
+        b"input_file",
+        b"document",
+        b"computer_screenshot",
         b"image_generation_call",
     )
 )
@@ -92,7 +101,15 @@ class _Open:
     """
 
     __slots__ = (
-        *("child", "data", "has_content", "has_id", "is_file", "kind", "layout", "name", "names"),
+        "child",
+        "data",
+        "has_content",
+        "has_id",
+        "is_file",
+        "kind",
+        "layout",
+        "name",
+        "names",
     )
 
     def __init__(self, names: set[bytes] | None, layout: Layout) -> None:
@@ -143,9 +160,29 @@ class BodyReader:
     """
 
     __slots__ = (
-        *("_at", "_begun", "_coded", "_expects", "_is_name", "_layout", "_length", "_member"),
-        *("_names", "_open", "_place", "_quoted", "_rest", "_start", "_url", "_values"),
-        *("end", "entries", "files", "has_item_reference", "members", "numbers", "text"),
+        "_at",
+        "_begun",
+        "_coded",
+        "_expects",
+        "_is_name",
+        "_layout",
+        "_length",
+        "_member",
+        "_names",
+        "_open",
+        "_place",
+        "_quoted",
+        "_rest",
+        "_start",
+        "_url",
+        "_values",
+        "end",
+        "entries",
+        "files",
+        "has_item_reference",
+        "members",
+        "numbers",
+        "text",
     )
 
     def __init__(self, layout: Layout = PLAIN) -> None:
@@ -234,7 +271,9 @@ class BodyReader:
             else:
                 self._is_name = False
                 self._begin_entry()
-            self._quoted, self._begun, self._length = True, b"", 0
+            self._quoted = True
+            self._begun = b""
+            self._length = 0
             self._coded = self._url = True
         elif octet == _COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME

@@ -48,7 +48,9 @@ class CallerBudgets:
             if limit is not None:
                 refills = name != CALLER_DAY
                 key = name, app_id, who
-                budgets.append(Budget(key, limit, None, 1, refills=refills, tenant=tenant))
+                budgets.append(
+                    Budget(key, limit, window=None, units=1, refills=refills, tenant=tenant)
+                )
                 seconds = _MINUTE if refills else _DAY
                 self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
         self.budgets = tuple(budgets)

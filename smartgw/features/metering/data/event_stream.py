@@ -31,8 +31,19 @@ class EventStream:
     """
 
     __slots__ = (
-        *("_begun", "_held", "_held_size", "_hidden", "_hides", "_in_data", "_line", "_members"),
-        *("_mark", "_read", "_returned", "_wanted", "_words"),
+        "_begun",
+        "_held",
+        "_held_size",
+        "_hidden",
+        "_hides",
+        "_in_data",
+        "_line",
+        "_mark",
+        "_members",
+        "_read",
+        "_returned",
+        "_wanted",
+        "_words",
     )
 
     def __init__(
@@ -149,7 +160,8 @@ class EventStream:
         empty = not self._line
         if self._in_data and self._members is not None:
             self._members.feed(b"\n")
-        self._line, self._in_data = b"", False
+        self._line = b""
+        self._in_data = False
         return empty
 
     def _end_event(self, passing: list[bytes], last: bytes) -> None:
@@ -160,7 +172,8 @@ class EventStream:
         self._hidden = hides and self._hides and self._held_size <= MAX_HELD
         if not self._hidden:
             passing += [*self._held, last]
-        self._held, self._held_size = [], 0
+        self._held = []
+        self._held_size = 0
 
     def _hold(self, passing: list[bytes], part: bytes) -> None:
         """Keep a part of an event until its end, unless the event is too long to be only usage."""

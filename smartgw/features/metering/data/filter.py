@@ -297,7 +297,8 @@ class CallMeter:
         assert body is not None
         assert llm is not None
         call.holding = False
-        exchange.pending, exchange.pending_size = body.parts, body.size
+        exchange.pending = body.parts
+        exchange.pending_size = body.size
         catalogue, consumer, asked = call.terms.catalogue, exchange.consumer, ""
         try:
             if body.size or call.format is not None:
@@ -445,7 +446,11 @@ class CallMeter:
                 self._known.clear()
             word = identity_key(model) if model else "-"
             known = CallerBudgets(
-                call.budget, vhost.app_id, exchange.caller_word, word, exchange.tenant
+                limits=call.budget,
+                app_id=vhost.app_id,
+                caller=exchange.caller_word,
+                model=word,
+                tenant=exchange.tenant,
             )
             self._known[key] = known
         return known
@@ -470,7 +475,8 @@ class CallMeter:
             self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
             return False
         if exchange.limits is not None:
-            exchange.limits.budgets, exchange.limits.results = call.charged.policies, results
+            exchange.limits.budgets = call.charged.policies
+            exchange.limits.results = results
             exchange.limits.counts_tokens = call.terms.llm is not None
         if not wait:
             call.taken = self._meter.now
@@ -709,7 +715,8 @@ def _sized(line: bytes, size: int) -> bytes:
 def _bad(exchange: Exchange, error: BadCall) -> Reason:
     """Leave what is wrong in a call for its error."""
     assert exchange.call is not None
-    exchange.call.pointer, exchange.detail = error.pointer, str(error)
+    exchange.call.pointer = error.pointer
+    exchange.detail = str(error)
     return Reason.BAD_CALL
 
 
@@ -766,5 +773,7 @@ def _hides_model(exchange: Exchange) -> bool:
 def _continue() -> ResponseHead:
     """Return the response by which a client that waits for it sends its body."""
     head = ResponseHead()
-    head.status, head.phrase, head.lines = _CONTINUE, b" Continue", []
+    head.status = _CONTINUE
+    head.phrase = b" Continue"
+    head.lines = []
     return head

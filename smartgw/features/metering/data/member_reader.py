@@ -42,8 +42,17 @@ class MemberReader:
     """
 
     __slots__ = (
-        *("_depth", "_escaped", "_expects", "_inner", "_kept", "_path", "_quoted", "_scalar"),
-        *("_size", "_wanted", "found"),
+        "_depth",
+        "_escaped",
+        "_expects",
+        "_inner",
+        "_kept",
+        "_path",
+        "_quoted",
+        "_scalar",
+        "_size",
+        "_wanted",
+        "found",
     )
 
     def __init__(self, wanted: frozenset[Path]) -> None:
@@ -95,7 +104,9 @@ class MemberReader:
             self._path.append(b"")
             self._expects = _NAME
         elif expects == _NAME and octet == _QUOTE:
-            self._quoted, self._kept, self._size = True, [], 0
+            self._quoted = True
+            self._kept = []
+            self._size = 0
         elif expects == _AFTER_NAME and octet == _COLON:
             self._expects = _VALUE
         elif expects == _AFTER_VALUE and octet == _COMMA:
@@ -113,7 +124,8 @@ class MemberReader:
             self._path.append(b"")
             self._expects = _NAME
             return 1
-        self._kept, self._size = [] if path in self._wanted else None, 0
+        self._kept = [] if path in self._wanted else None
+        self._size = 0
         self._quoted = octet == _QUOTE
         if octet in (_OPEN_OBJECT, _OPEN_LIST):
             self._depth = 1

@@ -208,8 +208,12 @@ class Catalogues:
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
         link_line = b" ".join((field, *values, quote(catalogue_id).encode()))
         deployed = DeployedCall(
-            *(catalogue_id, model, deployment.app_id, deployment.deployment_id),
-            *([field, *lines], link_line),
+            catalogue_id,
+            model,
+            deployment.app_id,
+            deployment.deployment_id,
+            [field, *lines],
+            link_line,
         )
         deployed.cache_salt = salts[0] if salts else ""
         return deployed

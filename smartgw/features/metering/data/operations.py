@@ -116,7 +116,9 @@ LLM_PATHS: Final = (
     + ", ".join(
         (
             *(path.decode() for path in FORMATS),
-            *("/v1/messages/count_tokens", "/v1/tokenize", "/v1/detokenize"),
+            "/v1/messages/count_tokens",
+            "/v1/tokenize",
+            "/v1/detokenize",
             "/v1/responses/{id}/cancel",
         )
     )

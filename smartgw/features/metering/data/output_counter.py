@@ -40,8 +40,15 @@ class OutputCounter:
     """
 
     __slots__ = (
-        *("_buffer", "_clock", "_last_name", "_last_text", "_pattern", "_tail"),
-        *("first_token_at", "pieces", "tokens"),
+        "_buffer",
+        "_clock",
+        "_last_name",
+        "_last_text",
+        "_pattern",
+        "_tail",
+        "first_token_at",
+        "pieces",
+        "tokens",
     )
 
     def __init__(self, style: EventStyle, *, streamed: bool, clock: Clock | None = None) -> None:

@@ -85,7 +85,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
         changes["model"] = terms.model
     hides = _asks_usage(call, body, changes)
     if not call.caps:
-        return CallPlan(prompt, None, cost(weights, prompt, 0, 0), changes)
+        return CallPlan(prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes)
     caps: list[int] = []
     # An engine may ignore the fields of other engines, so these can only raise the reservation.
     other_limit = 0

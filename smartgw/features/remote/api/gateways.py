@@ -27,7 +27,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.features.tenants.records import (
     DIGEST_PATTERN,
     MAX_TENANTS,
@@ -153,7 +153,11 @@ class RegistrationsApi:
     def __init__(self, gateway: GatewayView, audit: Audit) -> None:
         self._gateway = gateway
         self._records = Records(
-            lambda: gateway.durable, audit, RecordKind.GATEWAYS, "gateway", _json
+            durable=lambda: gateway.durable,
+            audit=audit,
+            kind=RecordKind.GATEWAYS,
+            name="gateway",
+            shown=_json,
         )
         self.bounds: tuple[Bound, ...] = (
             (LIST_APART, partial(self._records.page, members="gateways")),

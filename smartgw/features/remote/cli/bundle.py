@@ -148,7 +148,17 @@ def _lines(changed: Mapping[str, Any]) -> Iterator[str]:
 
 def _fetch(args: argparse.Namespace, gateway: str | None) -> bytes:
     path = f"/api/v3/bundle?{urlencode({'gateway': gateway} if gateway else {})}"
-    return bytes(done(ask_any(endpoints(args), "GET", path, None, {"Accept": MEDIA_TYPE})[1]))
+    return bytes(
+        done(
+            ask_any(
+                gateways=endpoints(args),
+                method="GET",
+                path=path,
+                body=None,
+                fields={"Accept": MEDIA_TYPE},
+            )[1]
+        )
+    )
 
 
 def _read(path: Path) -> bytes:

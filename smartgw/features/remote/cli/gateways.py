@@ -22,7 +22,9 @@ def run(args: argparse.Namespace) -> int:
         return 0
     path = f"/api/v3/gateways/{quote(args.gateway, safe='')}"
     if args.action == "add":
-        where, answer = ask_any(gateways, "PUT", path, _named(args), {"If-None-Match": "*"})
+        where, answer = ask_any(
+            gateways, method="PUT", path=path, body=_named(args), fields={"If-None-Match": "*"}
+        )
         if answer.status == 412:
             remedy = f"for a new token run: smartgw gateways rotate {args.gateway}"
             raise CommandError(f"{args.gateway} is registered already; {remedy}")
@@ -31,12 +33,21 @@ def run(args: argparse.Namespace) -> int:
     elif args.action == "set":
         where, read = ask_any(gateways, "GET", path)
         wanted = {name: done(read)[name] for name in ("tenants", "cert_sha256")} | _named(args)
-        found = done(ask_any([where], "PUT", path, wanted, {"If-Match": str(read.etag)})[1])
+        found = done(
+            ask_any(
+                gateways=[where],
+                method="PUT",
+                path=path,
+                body=wanted,
+                fields={"If-Match": str(read.etag)},
+            )[1]
+        )
         lines = [*_table([found])]
     elif args.action == "rotate":
         found = done(ask_any(gateways, "POST", f"{path}/rotate")[1])
         lines = [
-            *(found["token"], ""),
+            found["token"],
+            "",
             f"Put it into state.token_file of {args.gateway}, which needs no restart.",
             f"The token before ends then, or at {found['rotating_until']}.",
         ]

@@ -76,7 +76,9 @@ class SideChooser:
         filters: Filters,
         count: Callable[[SideKey, bool], None],
     ) -> None:
-        self._table, self._filters, self._count = table, filters, count
+        self._table = table
+        self._filters = filters
+        self._count = count
         self._by_app = {app_id: one for one in trials for app_id in (*one.apps, *one.trial.gone)}
         self._by_name = {
             name: one
@@ -121,7 +123,7 @@ class SideChooser:
         own = self._by_app.get(app_id)
         if own is None or self._old().app(app_id) is not None:
             return None
-        return RolloutSide(own.snapshot, (), None, (), self._ended)
+        return RolloutSide(table=own.snapshot, platform=(), cookie=None, keys=(), count=self._ended)
 
     def _claiming(self, hostname: bytes) -> TrialTable | None:
         label, _, base = hostname.partition(b".")

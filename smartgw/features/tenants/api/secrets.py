@@ -25,7 +25,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.api.rights import unknown
-from smartgw.control.feature import GatewayView
+from smartgw.control.gateway_view import GatewayView
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record, RecordKind
 
@@ -131,7 +131,13 @@ class SecretsApi:
 
     def __init__(self, gateway: GatewayView, audit: Audit) -> None:
         self._gateway = gateway
-        self._records = Records(lambda: gateway.durable, audit, RecordKind.SECRETS, "secret", _json)
+        self._records = Records(
+            durable=lambda: gateway.durable,
+            audit=audit,
+            kind=RecordKind.SECRETS,
+            name="secret",
+            shown=_json,
+        )
         self.bounds: tuple[Bound, ...] = (
             (LIST_SECRETS, partial(self._records.page, members="secrets")),
             (PUT_SECRET, self._put),

@@ -28,7 +28,8 @@ class SelfService:
     """
 
     def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
-        self._hosted, self._has_file = hosted, has_file
+        self._hosted = hosted
+        self._has_file = has_file
 
     def check(self, desired: Desired, change: StateChange) -> None:
         """Raise ChangeRefused or NameTaken if the author may not make a change."""

@@ -199,7 +199,7 @@ class TenantsApi:
         self._durable = durable
         self._admission = admission
         self._ledger = Ledger()
-        self._records = Records(durable, audit, RecordKind.TENANTS, "tenant", _json)
+        self._records = Records(durable, audit, kind=RecordKind.TENANTS, name="tenant", shown=_json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_TENANTS, partial(self._records.page, members="tenants")),
             (READ_TENANT, self._read),

@@ -73,7 +73,10 @@ def run(args: argparse.Namespace) -> int:
     if args.action != "set":
         wanted["suspended"] = args.action == "suspend"
     condition = {"If-Match": str(read.etag)} if before else {"If-None-Match": "*"}
-    found = done(ask_any([where], "PUT", path, wanted, condition)[1], (200, 201))
+    found = done(
+        ask_any(gateways=[where], method="PUT", path=path, body=wanted, fields=condition)[1],
+        (200, 201),
+    )
     lines = {
         "set": _table([found]),
         "suspend": [f'Tenant "{args.tenant}" is suspended: its apps return 503.'],

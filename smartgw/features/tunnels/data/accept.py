@@ -262,13 +262,18 @@ class Tunnels:
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
         pool = self.pools.link(
-            HostEntry(
-                *(admitted.host_id, TUNNEL, admitted.key, admitted.weight), http2=admitted.http2
-            )
+            HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)
         )
         assert isinstance(pool, TunnelPool)
         accepted = _Accepted(self, downstream, number, admitted.app_url)
-        tunnel = TunnelClient(accepted, pool, admitted, self._windows, self._places, self._most)
+        tunnel = TunnelClient(
+            opened=accepted,
+            owner=pool,
+            admitted=admitted,
+            windows=self._windows,
+            places=self._places,
+            most=self._most,
+        )
         accepted.tunnel = self._tunnels[number] = tunnel
         pool.add(tunnel)
         if self._measuring is None:

@@ -79,7 +79,7 @@ class PythonPlugin(Plugin):
         self._passes = on_failure == "pass"
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        return self._call("before_request", exchange, routed, None)
+        return self._call("before_request", exchange, routed, response=None)
 
     def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
