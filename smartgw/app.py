@@ -36,6 +36,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.server import ApiListeners
+from smartgw.control.feature import Feature
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import GatewayReport, gateway_subject
 from smartgw.control.health.monitor import ProblemWatch
@@ -47,14 +48,29 @@ from smartgw.control.workers import handover
 from smartgw.control.workers.embedded_valkey import CounterStore
 from smartgw.control.workers.pool import WorkerPool
 from smartgw.control.workers.reload import Reloads, merge
+from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.clusters.directory import DirectoryFollower
+from smartgw.features.clusters.feature import ClustersFeature
+from smartgw.features.dashboard.feature import DashboardFeature
+from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
+from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.cache import DiscoveryState, lag_families, lagging
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.trust import Trust
+from smartgw.features.keys.feature import KeysFeature
+from smartgw.features.metering.feature import MeteringFeature
+from smartgw.features.probes.feature import ProbesFeature
 from smartgw.features.probes.service import Probes
+from smartgw.features.remote.feature import RemoteFeature
+from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.tenants.checks import tenant_checks
+from smartgw.features.tenants.feature import TenantsFeature
+from smartgw.features.tunnels.feature import TunnelsFeature
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.proxy.explain import Question
 from smartgw.proxy.limits.meter import Meter
@@ -79,6 +95,24 @@ if TYPE_CHECKING:
     from smartgw.features.certificates.wiring import OrderedCertificates
     from smartgw.features.domains.service import DomainWatcher
     from smartgw_certs.pending import PendingOrder
+
+FEATURES: tuple[type[Feature], ...] = (
+    ClustersFeature,
+    HostsFeature,
+    DnsFeature,
+    AppsFeature,
+    KeysFeature,
+    DomainsFeature,
+    TenantsFeature,
+    TunnelsFeature,
+    RolloutsFeature,
+    RemoteFeature,
+    ChangesFeature,
+    ProbesFeature,
+    CertificatesFeature,
+    MeteringFeature,
+    DashboardFeature,
+)
 
 _SETTLE_MARGIN = 1.0
 _BIND_SECONDS = 5.0
@@ -133,7 +167,9 @@ class SmartGateway:
         self._reloads = Reloads(self.started_at)
         self._subject = gateway_subject(settings.cluster, settings.gateway)
         self._audit = Audit(
-            *(settings.log.audit, settings.gateway, settings.cluster),
+            settings.log.audit,
+            settings.gateway,
+            settings.cluster,
             on_change=self._changes.note,
         )
         self.acceptance = Acceptance(self, self._decided, self._audit.event)
@@ -143,9 +179,9 @@ class SmartGateway:
         self._api_listeners = ApiListeners(
             self._api,
             self._credentials.operator,
-            split_host_port(settings.listen.internal)[0],
-            settings.state.dir,
-            settings.deadlines,
+            host=split_host_port(settings.listen.internal)[0],
+            state=settings.state.dir,
+            waits=settings.deadlines,
         )
         self._refusing: asyncio.TimerHandle | None = None
 
@@ -258,26 +294,26 @@ class SmartGateway:
         several = settings.processes.workers > 1
         self._local_plane = LocalDataPlane(
             settings,
-            () if several else listeners.public,
-            own,
-            api,
-            self._hosts.suspect,
-            self._stale,
-            self._place_id,
-            self.tunnels,
-            self._credentials,
+            listeners=() if several else listeners.public,
+            own=own,
+            api=api,
+            on_suspect=self._hosts.suspect,
+            on_stale=self._stale,
+            place_id=self._place_id,
+            control=self.tunnels,
+            issuers=self._credentials,
         )
         self._local_plane.start()
         if several:
             self._worker_pool = WorkerPool(
                 settings,
-                listeners.public,
-                own,
-                api,
-                self._hosts.suspect,
-                self._stale,
-                self.tunnels,
-                self._credentials,
+                listeners=listeners.public,
+                own=own,
+                api=api,
+                on_suspect=self._hosts.suspect,
+                on_stale=self._stale,
+                tunnels=self.tunnels,
+                issuers=self._credentials,
                 as_json=self._as_json,
             )
         identity = identity_of(settings)
@@ -308,11 +344,11 @@ class SmartGateway:
             self._certificates = self._order_certificates(settings)
         report = partial(self._nats.connection, "reports", self._local_plane.write_out)
         self._watch = ProblemWatch(
-            self,
-            PeerReach(self._local_plane.links, lambda: self.view),
-            identity,
-            None if self.durable is None else report,
-            self._changes,
+            gateway=self,
+            reach=PeerReach(self._local_plane.links, lambda: self.view),
+            identity=identity,
+            make_bus=None if self.durable is None else report,
+            changes=self._changes,
         )
         self._watch.reporting = reporting
         self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
@@ -321,8 +357,8 @@ class SmartGateway:
             self._bus,
             self._pool,
             self._trust,
-            self._local_plane.pools,
-            self._hosts.announced,
+            prober=self._local_plane.pools,
+            on_update=self._hosts.announced,
             degraded=self._nats.degraded,
         )
         known = await self._state.load(self._local_plane.pools.dialler.hosts)
@@ -535,7 +571,7 @@ class SmartGateway:
             await self._worker_pool.refresh()
 
     def status(self) -> Mapping[str, Any]:
-        """See `smartgw.control.feature.GatewayView`."""
+        """See `smartgw.control.gateway_view.GatewayView`."""
         settings = self.settings
         return {
             "gateway": {
@@ -595,8 +631,15 @@ class SmartGateway:
             not bus.connected or (bus.back_at is not None and now - bus.back_at < _RETURN_SECONDS)
         )
         parts = (
-            *(self._trust, self._state, self.directory, self._dns, self._credentials, plane),
-            *(pool, self.acceptance, self.rollouts),
+            self._trust,
+            self._state,
+            self.directory,
+            self._dns,
+            self._credentials,
+            plane,
+            pool,
+            self.acceptance,
+            self.rollouts,
             *(() if away else (self._shared, self._certificates)),
         )
         for part in parts:
@@ -642,8 +685,10 @@ class SmartGateway:
             from smartgw.features.domains.wiring import make_watcher
 
             self._domains = make_watcher(
-                *(lambda: self.settings, durable),
-                *(lambda: self.dns.zones.catalog, lambda: peers.view),
+                lambda: self.settings,
+                durable,
+                lambda: self.dns.zones.catalog,
+                lambda: peers.view,
             )
         return self._domains
 
@@ -878,10 +923,13 @@ class SmartGateway:
         assert vault is not None, "the settings name a key"
         assert shared is not None, "the settings name a bucket"
         return OrderedCertificates(
-            *(lambda: self.settings, vault),
+            lambda: self.settings,
+            vault,
             partial(self._nats.connection, "certificates", local_plane.write_out),
-            *(lambda: self.dns, lambda: shared.source.desired),
-            *(lambda: local_plane.brought, self._certify),
+            lambda: self.dns,
+            lambda: shared.source.desired,
+            lambda: local_plane.brought,
+            self._certify,
             # Without workers it is in force at once.
             lambda: (lambda: True) if self._worker_pool is None else self._worker_pool.certified(),
         )
