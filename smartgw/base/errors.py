@@ -340,8 +340,8 @@ ANSWERS: dict[Reason, ErrorAnswer] = {
         phrase="Service Unavailable",
         fault=_U,
         error="destination_unavailable",
-        text="The host that stores this response is unavailable. Try again later, or send the whole "
-        "conversation as input without previous_response_id.",
+        text="The host that stores this response is unavailable. Try again later, or send the "
+        "whole conversation as input without previous_response_id.",
     ),
     Reason.COMPRESSED_CALL: ErrorAnswer(
         status=415,

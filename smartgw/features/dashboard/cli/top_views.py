@@ -165,8 +165,8 @@ def _hosts(told: Sequence[Answers]) -> Iterator[ViewRow]:
                 key=f"{cluster} {host_id}",
                 wrong=state not in ("healthy", "drained"),
                 cells=(host_id, cluster, state, Lasting(host["since_seconds"]), reason),
-                text=f"{host_id} at {host['address']} serves {', '.join(host['apps']) or 'no app'}: "
-                f"{state}, {reason}",
+                text=f"{host_id} at {host['address']} serves "
+                f"{', '.join(host['apps']) or 'no app'}: {state}, {reason}",
                 more=("hosts", host_id),
                 change=_command("drain", "--host", host_id, *undo, *there),
             )
