@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 
 from smartgw.base.build import native
 from smartgw.base.identity import identity_of, own_identity
-from smartgw.base.os import exhaustion
 from smartgw.base.os.listeners import Listeners, acquire, refuse_clients
 from smartgw.base.os.listeners import ListeningSocket as Bound
 from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, Readiness, judge
@@ -28,7 +27,7 @@ from smartgw.base.settings.limits import RatesConfig
 from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.base.telemetry.counters import Counters, exported
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import OF_THE_GATEWAY, PartFault, ProblemId
+from smartgw.base.telemetry.problem import OF_THE_GATEWAY, PartFault
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.base.vault import make_vault
 from smartgw.control.api.application import Api
@@ -37,10 +36,12 @@ from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.feature import Feature
+from smartgw.control.health.capacity import exhaustion_faults
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import GatewayReport, gateway_subject
 from smartgw.control.health.monitor import ProblemWatch
 from smartgw.control.health.nats_monitor import NatsMonitor
+from smartgw.control.health.problems import CORE_PROBLEMS
 from smartgw.control.health.root_cause import judge as judge_problems
 from smartgw.control.health.status import Facts, families, sections
 from smartgw.control.sync.applier import Acceptance
@@ -60,6 +61,7 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.cache import DiscoveryState, lag_families, lagging
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
+from smartgw.features.hosts.problems import FIRST_USE
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.keys.feature import KeysFeature
 from smartgw.features.metering.feature import MeteringFeature
@@ -82,6 +84,7 @@ from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
 from smartgw.state import predecessor
 from smartgw.state.bus import outage
 from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.service import FollowedState, SharedState, reserved
 from smartgw.state.store import Store
 from smartgw.transport.upstream.peer_reach import PeerReach
@@ -113,6 +116,10 @@ FEATURES: tuple[type[Feature], ...] = (
     MeteringFeature,
     DashboardFeature,
 )
+PROBLEM_TYPES = sorted(
+    (*CORE_PROBLEMS, *(one for feature in FEATURES for one in feature.problems)),
+    key=lambda one: one.id,
+)
 
 _SETTLE_MARGIN = 1.0
 _BIND_SECONDS = 5.0
@@ -127,6 +134,8 @@ class SmartGateway:
 
     `activated`: sockets from the service manager. `as_json`: workers log in JSON.
     """
+
+    problem_types = PROBLEM_TYPES
 
     def __init__(
         self, settings: Settings, *, activated: Sequence[Bound] = (), as_json: bool = False
@@ -649,18 +658,18 @@ class SmartGateway:
             # NATS itself has answered that the bucket is gone, so waiting would only hide the loss.
             for stored in (self._shared, self._certificates):
                 if stored is not None:
-                    yield from (one for one in stored.faults() if one.id is ProblemId.BUCKET_LOST)
+                    yield from (one for one in stored.faults() if one.type is BUCKET_LOST)
         if bus is not None and not bus.connected:
             yield from self._state.outage_faults()
         yield from lagging(self._discovery, now)
         if plane is not None:
             yield from self._counting.faults(self._counted())
-            yield from exhaustion.faults(self._counted())
+            yield from exhaustion_faults(self._counted())
         yield from self.tunnels.faults()
         if self._domains is not None:
             yield from self._domains.faults(self.settings.base_domains[0])
         if self.settings.trust.mode == "first-use":
-            yield PartFault(ProblemId.FIRST_USE)
+            yield PartFault(FIRST_USE)
         yield from self._reloads.faults()
 
     def _undecided(self) -> Sequence[str]:

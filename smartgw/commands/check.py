@@ -93,9 +93,9 @@ def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]
     A missing file is no error, because a gateway starts without it (11.2).
     """
     from smartgw.base.settings.load import ConfigProblem
-    from smartgw.base.telemetry.problem import Subject, SubjectKind
-    from smartgw.control.health.texts import described
-    from smartgw.routing.clusters.view import ClusterView, Mode, directory_faults
+    from smartgw.base.telemetry.problem import Subject, SubjectKind, described
+    from smartgw.features.clusters.problems import directory_faults
+    from smartgw.routing.clusters.view import ClusterView, Mode
     from smartgw_hosts import keyfile
     from smartgw_hosts.ownership.clusters import MAX_BYTES, ListRefused, parse
 

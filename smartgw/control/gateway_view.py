@@ -11,6 +11,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family
+from smartgw.base.telemetry.problem import ProblemType
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.probes.service import Probes
@@ -43,6 +44,9 @@ class GatewayView(Protocol):
         `nats`: degraded, servers [name, address, state, detail], buckets [name, configured, error,
         replicas [server, state, lag]].
         """
+
+    @property
+    def problem_types(self) -> Sequence[ProblemType]: ...
 
     async def refresh(self) -> None:
         """Update the figures of all processes for `status` and `metrics`."""

@@ -8,7 +8,8 @@ import ssl
 from collections.abc import Callable, Iterator
 
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.state.problems import BUS_DOWN
 from smartgw_hosts.bus.client import Bus
 
 
@@ -37,4 +38,4 @@ def outage(bus: Bus, hosts: int) -> Iterator[PartFault]:
     why = "refused" if refused else "; ".join(sorted(faults))
     facts = {"why": why, "addresses": ", ".join(addresses), "hosts": hosts}
     subject = Subject(SubjectKind.BUS, ", ".join(sorted(addresses)))
-    yield PartFault(ProblemId.BUS_DOWN, facts, subject)
+    yield PartFault(BUS_DOWN, facts, subject)

@@ -8,11 +8,12 @@ from typing import Any, Protocol
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family, counter, gauge
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import Decisions, LastDesired
 from smartgw.state.disk.folder import BundleWriter
+from smartgw.state.problems import DISK_FULL, STATE_DOWN
 from smartgw.state.store import Store
 from smartgw.state.view import OnChange
 from smartgw_hosts.bus.client import Bus
@@ -87,7 +88,7 @@ class FollowedState(ABC):
         if self.known:
             yield from self.source.faults()
         if self._kept is not None and self._kept.fault:
-            yield PartFault(ProblemId.DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
+            yield PartFault(DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
 
     def summary(self) -> dict[str, Any] | None:
         """Return the digest for `/readyz`, which compares gateways. `age` is in seconds."""
@@ -219,7 +220,7 @@ class SharedState(FollowedState):
         if not self._off:
             yield from super().faults()
         elif self._untrusting:
-            yield PartFault(ProblemId.STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
+            yield PartFault(STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
 
     def summary(self) -> dict[str, Any] | None:
         """Return None if the bus has no JetStream."""

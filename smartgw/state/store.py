@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.features.apps.exposure import keep_internal
 from smartgw.features.changes.managers import Inventories, created_keys, is_live
 from smartgw.features.dns.records import is_inventory
@@ -45,6 +45,7 @@ from smartgw.state.interface import (
 )
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.kinds import App, Record, RecordKind, encode, key_of, kind_of, subject_of
+from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
 from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import TURN, OnChange, StateCache
@@ -220,17 +221,17 @@ class Store:
             effect = f"Apps are served by the state{old}. It cannot be changed."
             step = "Check that most NATS servers are up. On a gateway's machine: smartgw buckets"
             facts: dict[str, object] = {"why": why, "effect": effect, "next": step}
-            yield PartFault(ProblemId.STATE_DOWN, facts)
+            yield PartFault(STATE_DOWN, facts)
         if desired.skipped:
             some = ", ".join(map(subject_of, heapq.nsmallest(SHOWN_RECORDS, desired.unreadable)))
             more = ", ..." if desired.skipped > SHOWN_RECORDS else ""
             facts = {"count": desired.skipped, "records": some + more}
-            yield PartFault(ProblemId.STATE_UNREADABLE, facts)
+            yield PartFault(STATE_UNREADABLE, facts)
         if desired.contested:
-            yield PartFault(ProblemId.NAMES_CONTESTED, {"count": desired.contested})
+            yield PartFault(NAMES_CONTESTED, {"count": desired.contested})
         if bucket is not None and bucket.replicas < self._replicas:
             facts = {"there": bucket.replicas, "wanted": self._replicas, "bucket": self._name}
-            yield PartFault(ProblemId.STATE_UNREPLICATED, facts)
+            yield PartFault(STATE_UNREPLICATED, facts)
 
     # ---- writing ----
 

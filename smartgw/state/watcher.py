@@ -14,11 +14,12 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.requests import AnswerLost, BusRequests, Nobody
 from smartgw_hosts.bus.client import Bus, BusAway
 from smartgw_hosts.bus.queue import Delivery
@@ -70,7 +71,7 @@ class BucketLost(Lost):
 def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
     """Return the problem of a bucket that has to be restored."""
     subject = Subject(SubjectKind.BUS, bucket)
-    return PartFault(ProblemId.BUCKET_LOST, {"why": why, "effect": effect}, subject)
+    return PartFault(BUCKET_LOST, {"why": why, "effect": effect}, subject)
 
 
 class BucketConsumer:

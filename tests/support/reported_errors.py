@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
-from smartgw.control.health.texts import described
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind, described
 
 GATEWAY = Subject(SubjectKind.GATEWAY, "east/gw-1")
 

@@ -2,10 +2,6 @@
 
 import errno
 import socket
-from collections.abc import Iterator
-
-from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.problem import PartFault, ProblemId
 
 _TEXTS = {
     errno.EADDRNOTAVAIL: "no local port is free, see net.ipv4.ip_local_port_range",
@@ -31,9 +27,3 @@ def exhausted(error: OSError, ip: str = "") -> str:
         except OSError as other:
             return "" if other.errno == errno.EADDRNOTAVAIL else text
     return text
-
-
-def faults(counters: Counters) -> Iterator[PartFault]:
-    """Yield a fault if there was lately no free port. `counters` are those of all processes."""
-    if counters.sockets_exhausted:
-        yield PartFault(ProblemId.PORTS_EXHAUSTED)

@@ -1,4 +1,4 @@
-"""The values of this package: a fault that a part reports, and the problem that operators read."""
+"""Problem types, the faults that components report, and the problems that operators read."""
 
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
@@ -10,67 +10,6 @@ T = TypeVar("T")
 
 MAX_PROBLEMS: Final = 200
 """Problems that a gateway follows at once."""
-
-
-class ProblemId(StrEnum):
-    """All kinds of problems. docs/runbooks.md has a section for each."""
-
-    APP_DOWN = "app_down"
-    APP_FAILING = "app_failing"
-    APP_SLOW = "app_slow"
-    APP_SUSPENDED = "app_suspended"
-    BUCKET_LOST = "bucket_lost"
-    BUS_DOWN = "bus_down"
-    CATALOG_BYPASSED = "catalog_bypassed"
-    CERTIFICATE_EXPIRING = "certificate_expiring"
-    CERTIFICATE_MISSING = "certificate_missing"
-    CLIENTS_LIMITED = "clients_limited"
-    CLOCK_SKEW = "clock_skew"
-    CHANGE_FAILING = "change_failing"
-    CHANGE_REFUSED = "change_refused"
-    CLUSTER_UNREACHABLE = "cluster_unreachable"
-    CLUSTER_KEY_PENDING = "cluster_key_pending"
-    CONFIG_REJECTED = "config_rejected"
-    DIRECTORY_DOWN = "directory_down"
-    DIRECTORY_MISMATCH = "directory_mismatch"
-    DISK_FULL = "disk_full"
-    DOMAIN_UNPROVEN = "domain_unproven"
-    DS_MISMATCH = "ds_mismatch"
-    ENROLMENT_REJECTED = "enrolment_rejected"
-    FIRST_USE = "first_use"
-    FORGED_MESSAGES = "forged_messages"
-    GATEWAY_CLOCK = "gateway_clock"
-    GATEWAY_OUTDATED = "gateway_outdated"
-    GATEWAY_OVERLOADED = "gateway_overloaded"
-    GATEWAY_SILENT = "gateway_silent"
-    HOST_DUPLICATE = "host_duplicate"
-    HOST_FAILING = "host_failing"
-    HOST_NOT_ENROLLED = "host_not_enrolled"
-    HOST_UNPROVEN = "host_unproven"
-    HOSTNAME_SHADOWED = "hostname_shadowed"
-    HOSTS_LOST = "hosts_lost"
-    HOSTS_RESTORED = "hosts_restored"
-    HOSTS_UNHEARD = "hosts_unheard"
-    ISSUER_DOWN = "issuer_down"
-    LIMIT_REACHED = "limit_reached"
-    LIMITER_DOWN = "limiter_down"
-    LOGS_DROPPED = "logs_dropped"
-    NAMES_CONTESTED = "names_contested"
-    NATS_DEGRADED = "nats_degraded"
-    PLUGIN_FAILING = "plugin_failing"
-    PORTS_EXHAUSTED = "ports_exhausted"
-    REPORTS_REFUSED = "reports_refused"
-    ROLLOUT_STUCK = "rollout_stuck"
-    RESTART_NEEDED = "restart_needed"
-    SECONDARY_LAGGING = "secondary_lagging"
-    SIGNATURES_EXPIRING = "signatures_expiring"
-    STATE_DOWN = "state_down"
-    STATE_UNREADABLE = "state_unreadable"
-    STATE_UNREPLICATED = "state_unreplicated"
-    TUNNELS_MISSING = "tunnels_missing"
-    WORKER_CRASHING = "worker_crashing"
-    ZONE_REJECTED = "zone_rejected"
-    ZONES_LOADING = "zones_loading"
 
 
 class Severity(StrEnum):
@@ -94,16 +33,14 @@ _SEVERITIES: Final = tuple(Severity)
 
 
 class SubjectKind(StrEnum):
-    """What a problem can be about."""
+    """Common kinds of subjects. A feature may use any other string."""
 
     APP = "app"
     BUS = "bus"
-    CERTIFICATE = "certificate"
     CLUSTER = "cluster"
     DOMAIN = "domain"
     GATEWAY = "gateway"
     HOST = "host"
-    ROLLOUT = "rollout"
     STORE = "store"
 
 
@@ -147,28 +84,53 @@ def same_problems(
 class Subject:
     """What a problem is about."""
 
-    kind: SubjectKind
+    kind: str
     name: str
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class ProblemType:
+    """A kind of problem. List it in `Feature.problems`, and add a section to docs/runbooks.md.
+
+    The three texts are format strings. Their fields are the facts of a fault, and `gateway`.
+
+    Attributes:
+        id: the stable name in the API, metrics and logs, and the anchor of the runbook section.
+        severity: applies unless a fault has its own.
+        message: what is wrong.
+        effect: what clients notice.
+        next: what the operator should do.
+        caused_by: the problem is hidden while one of these is present, whatever its subject.
+        symptom: the problem is hidden while another fault `affects` its subject.
+    """
+
+    id: str
+    severity: Severity
+    message: str
+    effect: str
+    next: str
+    caused_by: tuple["ProblemType", ...] = ()
+    symptom: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class PartFault:
-    """A fault as its part knows it: values, from which `catalogue.py` makes the text.
+    """One occurrence of a problem type, as a component reports it.
 
     Attributes:
         facts: the values in the text.
         subject: None for the gateway itself.
-        severity: None for that of the catalogue.
+        severity: None for that of the type.
         requests: how many requests it has affected, to sort by.
         affects: other subjects whose problems this one explains.
         apps: like `affects`, but the ids of apps, which may be very many.
         alone: it cannot follow from a problem of the whole gateway.
     """
 
-    id: ProblemId
+    type: ProblemType
     facts: Mapping[str, object] = field(default_factory=dict)
     subject: Subject | None = None
     severity: Severity | None = None
@@ -182,7 +144,7 @@ class PartFault:
 class Problem:
     """A problem for operators. `effect` is what clients notice, `next` what to do now."""
 
-    id: ProblemId
+    id: str
     subject: Subject
     severity: Severity
     message: str
@@ -191,6 +153,26 @@ class Problem:
     requests: int = 0
 
     @property
-    def key(self) -> tuple[ProblemId, Subject]:
+    def key(self) -> tuple[str, Subject]:
         """What makes it the same problem, however its numbers change."""
         return self.id, self.subject
+
+
+def described(fault: PartFault, own: Subject) -> Problem:
+    """Fill in the texts of a fault. `own` is the gateway itself."""
+    facts = {"gateway": own.name.rpartition("/")[2], **fault.facts}
+    return Problem(
+        fault.type.id,
+        subject=own if fault.subject is None else fault.subject,
+        severity=fault.severity or fault.type.severity,
+        message=_filled(fault.type.message, facts),
+        effect=_filled(fault.type.effect, facts),
+        next=_filled(fault.type.next, facts),
+        requests=fault.requests,
+    )
+
+
+def _filled(text: str, facts: Mapping[str, object]) -> str:
+    """Format a text and escape control characters, because facts may quote untrusted input."""
+    filled = text.format_map(facts)
+    return filled if filled.isprintable() else filled.encode("unicode_escape").decode("ascii")

@@ -19,9 +19,10 @@ from smartgw.base.http_client import fetch
 from smartgw.base.rights import Right
 from smartgw.base.settings.core import AuthConfig
 from smartgw.base.settings.values import is_keys_url
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.sign_in import PageSignIn
+from smartgw.control.health.problems import ISSUER_DOWN
 from smartgw.proxy.auth.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, claimed, judge
 from smartgw_hosts.keyfile import open_at_once
@@ -234,7 +235,7 @@ class Credentials:
             severity = Severity.CRITICAL
             effect = f"No key of {', '.join(keyless)} is known, so all of its tokens are refused."
         facts = {"why": "; ".join(source.fault for source in failing), "effect": effect}
-        yield PartFault(ProblemId.ISSUER_DOWN, facts, severity=severity)
+        yield PartFault(ISSUER_DOWN, facts, severity=severity)
 
     @cached_property
     def page(self) -> PageSignIn:

@@ -28,7 +28,6 @@ from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import SharedProblem
 from smartgw.control.health.status import app_families, call_families
-from smartgw.control.health.texts import RUNBOOK, USUAL
 from smartgw.control.health.traffic import STEP
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
 from smartgw.features.tunnels.dialled import TunnelledHosts
@@ -39,6 +38,7 @@ MAX_APPS_IN_STATUS = 1000
 # After this many hosts a walk over all of them lets traffic have its turn.
 HOSTS_AT_ONCE = 256
 LINES_AT_ONCE = 500
+RUNBOOK = "docs/runbooks.md"
 
 HEALTHZ = Operation(
     "healthz",
@@ -527,14 +527,14 @@ class ProblemsApi:
     def families(self) -> Iterable[Family]:
         """Yield the metric of this gateway's problems. Others report their own."""
         present = (one.problem for one in self._gateway.watch.courses if one.ended is None)
-        counts = Counter(dict.fromkeys(USUAL.items(), 0))
+        counts = Counter({(one.id, one.severity): 0 for one in self._gateway.problem_types})
         counts.update((problem.id, problem.severity) for problem in present)
         yield Family(
             "smartgw_problems",
             "Present problems of this gateway.",
             "gauge",
             {
-                (("id", kind.value), ("severity", severity.value)): count
+                (("id", kind), ("severity", severity.value)): count
                 for (kind, severity), count in counts.items()
             },
         )

@@ -3,7 +3,9 @@
 from collections.abc import Iterator, Mapping
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.counters import Counters
+from smartgw.base.telemetry.problem import PartFault, Severity
+from smartgw.control.health.problems import LIMIT_REACHED, PORTS_EXHAUSTED
 from smartgw.control.health.rising import Rising
 
 
@@ -36,4 +38,10 @@ class CapacityWatch:
                 "limits": ", ".join(reached.values()),
                 "next": " ".join(limit.fix for limit in reached),
             }
-            yield PartFault(ProblemId.LIMIT_REACHED, facts, severity=severity)
+            yield PartFault(LIMIT_REACHED, facts, severity=severity)
+
+
+def exhaustion_faults(counters: Counters) -> Iterator[PartFault]:
+    """Yield a fault if a process recently had no free port or file descriptor."""
+    if counters.sockets_exhausted:
+        yield PartFault(PORTS_EXHAUSTED)

@@ -12,7 +12,6 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from smartgw.base.telemetry.problem import (
     PartFault,
-    ProblemId,
     Severity,
     Subject,
     SubjectKind,
@@ -20,6 +19,7 @@ from smartgw.base.telemetry.problem import (
     urgency,
 )
 from smartgw.control.health.history import Course
+from smartgw.control.health.problems import GATEWAY_OUTDATED, GATEWAY_SILENT
 from smartgw.state.disk.bundle import BundleScope
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -418,7 +418,7 @@ class ReportBook:
         """Return whether a gateway does not follow the shared state, as it or its reports tell."""
         heard = self._heard.get((report.cluster, report.gateway))
         own = (one for one in report.problems if one.name == report.name and one.ended is None)
-        told = any(one.id == ProblemId.GATEWAY_OUTDATED for one in own)
+        told = any(one.id == GATEWAY_OUTDATED.id for one in own)
         return told or (heard is not None and heard.outdated)
 
     def outdated(self, now: float) -> Iterator[PartFault]:
@@ -432,7 +432,7 @@ class ReportBook:
                     "revision": one.report.revision,
                     "wanted": one.wanted,
                 }
-                yield PartFault(ProblemId.GATEWAY_OUTDATED, facts, gateway_subject(*key))
+                yield PartFault(GATEWAY_OUTDATED, facts, gateway_subject(*key))
 
     def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[PartFault]:
         """Yield a fault for each gateway without a report.
@@ -459,7 +459,7 @@ class ReportBook:
                 "left": "" if report.tenants else _left(report.cluster, serving[report.cluster]),
             }
             subject = gateway_subject(report.cluster, report.gateway)
-            yield PartFault(ProblemId.GATEWAY_SILENT, facts, subject)
+            yield PartFault(GATEWAY_SILENT, facts, subject)
 
 
 def _left(cluster: str, gateways: int) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw.base.telemetry.problem import MAX_PROBLEMS, Problem, ProblemId, Subject
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, Problem, Subject
 
 RESOLVED_SECONDS: Final = 600.0
 """For so long a problem that has ended is still listed (17.4)."""
@@ -29,8 +29,8 @@ class ProblemHistory:
     """The present problems and those that ended lately."""
 
     def __init__(self) -> None:
-        self._courses: dict[tuple[ProblemId, Subject], Course] = {}
-        self._new: dict[tuple[ProblemId, Subject], float] = {}
+        self._courses: dict[tuple[str, Subject], Course] = {}
+        self._new: dict[tuple[str, Subject], float] = {}
 
     @property
     def courses(self) -> Sequence[Course]:

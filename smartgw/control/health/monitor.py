@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.failed_requests import RequestBook
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health import changes as changed
 from smartgw.control.health.app_counts import AppCounts
@@ -39,6 +39,7 @@ from smartgw.control.health.heartbeat import (
     subject_of,
 )
 from smartgw.control.health.history import Course, ProblemHistory
+from smartgw.control.health.problems import LOGS_DROPPED, REPORTS_REFUSED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.health.regressions import WATCH_SECONDS, RegressionWatch
 from smartgw.control.health.rising import Rising
@@ -48,8 +49,11 @@ from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers, answers_to, check_not_lost, check_readable
 from smartgw.control.sync.applier import Acceptance
 from smartgw.features.apps.catalog_bypass import find_bypasses
+from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
+from smartgw.features.dns.problems import HOSTNAME_SHADOWED
 from smartgw.features.dns.service import Nameserver
-from smartgw.features.hosts.problems import HostWatch
+from smartgw.features.hosts.monitor import HostWatch
+from smartgw.features.hosts.problems import FORGED_MESSAGES
 from smartgw.features.metering.ledger import UsageLedger
 from smartgw.features.tenants.records import gateway_key
 from smartgw.features.tunnels.service import HostTunnels
@@ -523,14 +527,14 @@ class ProblemWatch:
         yield from self._capacity.faults(counters.capacity_delayed, counters.capacity_rejected, now)
         refused, lines = self._figures.refused, self._figures.log
         if forged := self._forged.rise(sum(refused.get(reason, 0) for reason in _FORGED), now):
-            yield PartFault(ProblemId.FORGED_MESSAGES, {"count": forged})
+            yield PartFault(FORGED_MESSAGES, {"count": forged})
         if dropped := self._dropped.rise(lines[1], now):
-            yield PartFault(ProblemId.LOGS_DROPPED, {"count": dropped})
+            yield PartFault(LOGS_DROPPED, {"count": dropped})
         if (bus := self._bus) is not None:
             # A connection keeps its last fault. Each report that is refused is another error.
             lasting = self._refused.rise(bus.counters["errors"], now) or not bus.connected
             if lasting and "permissions violation" in bus.fault:
-                yield PartFault(ProblemId.REPORTS_REFUSED, {"why": bus.fault})
+                yield PartFault(REPORTS_REFUSED, {"why": bus.fault})
             if bus.connected:
                 yield from self._book.silent(now, bus.back_at or 0.0, self._cluster)
                 yield from self._book.outdated(now)
@@ -571,9 +575,7 @@ class ProblemWatch:
             }
             subject = Subject(SubjectKind.CLUSTER, cluster)
             affects = frozenset(self._book.gateways(cluster))
-            yield PartFault(
-                ProblemId.CLUSTER_UNREACHABLE, facts, subject, requests=lost, affects=affects
-            )
+            yield PartFault(CLUSTER_UNREACHABLE, facts, subject, requests=lost, affects=affects)
 
     def _apps_of(self, cluster: str) -> str:
         """Return the active apps that a cluster owns, as text. Others get 503 anyway."""
@@ -621,7 +623,7 @@ class ProblemWatch:
                     else f"smartgw zones show {base}",
                 }
                 subject = Subject(SubjectKind.DOMAIN, hostname)
-                yield PartFault(ProblemId.HOSTNAME_SHADOWED, facts, subject)
+                yield PartFault(HOSTNAME_SHADOWED, facts, subject)
 
     # ---- reports ----
 

@@ -5,8 +5,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.control.health.events import named
+from smartgw.control.health.problems import NATS_DEGRADED
 
 REPLICA_SILENCE: Final = 4.0
 """Seconds without contact after which a replica is offline. Raft sends a heartbeat every second."""
@@ -146,7 +147,7 @@ def server_fault(server: ServerStatus) -> PartFault:
         why = f"is unreachable: {server.detail}"
         step = "Check the network to its machine, and run there: systemctl status nats-server"
     facts = {"server": label, "why": why, "next": step}
-    return PartFault(ProblemId.NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server.name))
+    return PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server.name))
 
 
 def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartFault]]:
@@ -162,4 +163,4 @@ def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartF
             "why": f"has no current replica of {', '.join(names)}",
             "next": "Check that it is running, has free disk space and reaches the other servers.",
         }
-        yield server, PartFault(ProblemId.NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server))
+        yield server, PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.BUS, server))

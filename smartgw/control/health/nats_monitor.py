@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.events import named
 from smartgw.control.health.nats import (
     BucketStatus,
@@ -28,6 +28,7 @@ from smartgw.control.health.nats import (
     replica_faults,
     server_fault,
 )
+from smartgw.features.hosts.problems import HOSTS_UNHEARD
 from smartgw.state import jetstream
 from smartgw.state.bus import make_bus
 from smartgw.state.jetstream import JetStreamError
@@ -141,7 +142,7 @@ class NatsMonitor:
             if self._replica_failures.get(name, 0) >= REPORT_ROUNDS:
                 yield fault
         if unheard:
-            yield PartFault(ProblemId.HOSTS_UNHEARD, {"hosts": named(unheard)})
+            yield PartFault(HOSTS_UNHEARD, {"hosts": named(unheard)})
 
     # ---- servers ----
 

@@ -13,8 +13,9 @@ from typing import Final
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.table_quota import TableQuota
 from smartgw.base.telemetry.failed_requests import WrongRequest
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, section_bit
+from smartgw.control.health.problems import CHANGE_FAILING
 from smartgw.control.health.traffic import LEAST, STEP, STEPS, AppMinute
 
 MIN_ERRORS: Final = 10
@@ -281,4 +282,4 @@ def _fault(
         else "",
     }
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(ProblemId.CHANGE_FAILING, facts, subject, requests=failed)
+    return PartFault(CHANGE_FAILING, facts, subject, requests=failed)

@@ -11,8 +11,16 @@ from itertools import chain
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, add_up, median_ms
+from smartgw.control.health.problems import (
+    APP_FAILING,
+    APP_SLOW,
+    APP_SUSPENDED,
+    CLIENTS_LIMITED,
+    HOST_FAILING,
+    PLUGIN_FAILING,
+)
 from smartgw.control.health.traffic_history import TrafficHistory
 
 STEP: Final = 10.0
@@ -149,7 +157,7 @@ class TrafficWatch:
             if refused and suspended(app_id):
                 facts = {"app": app_id, "refused": refused}
                 subject = Subject(SubjectKind.APP, app_id)
-                faults.append(PartFault(ProblemId.APP_SUSPENDED, facts, subject, requests=refused))
+                faults.append(PartFault(APP_SUSPENDED, facts, subject, requests=refused))
             if faults:
                 self._found[app_id] = faults
         yield from chain.from_iterable(self._found.values())
@@ -279,7 +287,7 @@ def _failing_host(
         "next": fix,
     }
     subject = Subject(SubjectKind.HOST, host_id)
-    return PartFault(ProblemId.HOST_FAILING, facts, subject, requests=errors + unanswered)
+    return PartFault(HOST_FAILING, facts, subject, requests=errors + unanswered)
 
 
 def _is_slow(host: HostCounts, usual: float) -> bool:
@@ -306,7 +314,7 @@ def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Itera
     }
     subject = Subject(SubjectKind.APP, app_id)
     # If its other hosts are as fast as usual, it is not the gateway.
-    yield PartFault(ProblemId.APP_SLOW, facts, subject, requests=counts.requests, alone=one_of_many)
+    yield PartFault(APP_SLOW, facts, subject, requests=counts.requests, alone=one_of_many)
 
 
 def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int) -> PartFault:
@@ -325,7 +333,7 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
     severity = Severity.INFO if share >= 50 else Severity.WARNING
     subject = Subject(SubjectKind.APP, app_id)
     return PartFault(
-        id=ProblemId.CLIENTS_LIMITED,
+        type=CLIENTS_LIMITED,
         facts=facts,
         subject=subject,
         severity=severity,
@@ -343,7 +351,7 @@ def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
         "where": f", all from {failing[0]}" if one_of_many else "",
     }
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(ProblemId.APP_FAILING, facts, subject, requests=total.failed)
+    return PartFault(APP_FAILING, facts, subject, requests=total.failed)
 
 
 def _plugins(
@@ -357,9 +365,7 @@ def _plugins(
             advice = f"Last cause: {cause}. {step}" if cause else step
             facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}
             subject = Subject(SubjectKind.APP, app_id)
-            yield PartFault(
-                ProblemId.PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed
-            )
+            yield PartFault(PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed)
 
 
 def _duration(ms: float) -> str:

@@ -6,13 +6,13 @@ from itertools import count
 from typing import Final
 
 from smartgw.base.rights import UNBOUNDED, ServiceRights
-from smartgw.base.telemetry.problem import ProblemId
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
 from smartgw.features.tenants.ownership import tenants_of
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import form_of, kind_of, subject_of
+from smartgw.state.problems import BUCKET_LOST
 
 FIRST_FORMS: Final[Mapping[str, int]] = dict.fromkeys(
     ("apps", "enrolments", "zones", "zoneparts", "domains", "probers"), 1
@@ -133,7 +133,7 @@ def check_not_lost(desired: Desired, change: StateChange, reports: Reports, buck
     # A tenant may run a remote gateway, so its report must not block writes.
     trusted = (report for report, current in reports if current and not report.tenants)
     for problem in (problem for report in trusted for problem in report.problems):
-        if problem.id == ProblemId.BUCKET_LOST and problem.name == bucket and problem.ended is None:
+        if problem.id == BUCKET_LOST.id and problem.name == bucket and problem.ended is None:
             message = (
                 "the shared state was lost, and a write now would discard the copies that other "
                 "gateways still serve; an operator must run smartgw restore first"

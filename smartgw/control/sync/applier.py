@@ -17,9 +17,10 @@ from typing import Final, Protocol
 from smartgw.base.identity import own_identity
 from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
+from smartgw.control.health.problems import CHANGE_REFUSED, GATEWAY_OUTDATED
 from smartgw.control.sync.nack_file import JudgedFile
 from smartgw.control.sync.nacks import NackReason, Refusals
 from smartgw.features.apps.rule_records import RULES, RulesHead, ruled_app, rules_key
@@ -188,7 +189,7 @@ class Acceptance:
                 "effect": "On this gateway, requests to apps that use the secret get 503.",
                 "next": "Give the gateways of all clusters the same vault.key_file.",
             }
-            yield PartFault(ProblemId.CHANGE_REFUSED, facts, severity=Severity.CRITICAL)
+            yield PartFault(CHANGE_REFUSED, facts, severity=Severity.CRITICAL)
         elif refused := [one for one in self._refusals.refused if one.former]:
             facts = {
                 "generation": refused[-1].generations[-1],
@@ -196,14 +197,14 @@ class Acceptance:
                 "effect": "It serves the apps of that change as before, unlike other gateways.",
                 "next": "smartgw gateways says why.",
             }
-            yield PartFault(ProblemId.CHANGE_REFUSED, facts)
+            yield PartFault(CHANGE_REFUSED, facts)
         if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
             facts = {
                 "cluster": settings.cluster,
                 "revision": report.answered - report.lift,
                 "wanted": self._refusals.wanted.revision,
             }
-            yield PartFault(ProblemId.GATEWAY_OUTDATED, facts)
+            yield PartFault(GATEWAY_OUTDATED, facts)
 
     def _apply(self, difference: StateDifference) -> None:
         # Before the change can end the process.

@@ -20,7 +20,8 @@ from smartgw.base.os.parent import die_with
 from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
+from smartgw.control.health.problems import LIMITER_DOWN
 from smartgw.control.health.rising import Rising
 from smartgw_hosts.tasks import end
 
@@ -251,7 +252,7 @@ class CounterStore:
             subject = Subject(SubjectKind.STORE, self._where)
             severity = Severity.CRITICAL if rejected else Severity.WARNING
             yield PartFault(
-                id=ProblemId.LIMITER_DOWN,
+                type=LIMITER_DOWN,
                 facts=facts,
                 subject=subject,
                 severity=severity,

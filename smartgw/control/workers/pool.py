@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 from smartgw.base.os.listeners import ListeningSocket
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters, add
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.health.problems import WORKER_CRASHING
 from smartgw.control.workers.slot import WorkerConfig, WorkerSlot
 from smartgw.features.probes.data.nonce import ProbedGateway
 from smartgw.features.tunnels.service import HostTunnels
@@ -207,7 +208,7 @@ class WorkerPool:
         if serving < len(self.slots):
             facts = {"serving": serving, "all": len(self.slots)}
             severity = None if serving else Severity.CRITICAL
-            yield PartFault(ProblemId.WORKER_CRASHING, facts, severity=severity)
+            yield PartFault(WORKER_CRASHING, facts, severity=severity)
 
     async def refresh(self) -> None:
         """Get the present counters of each worker. Without an answer, the last report counts."""

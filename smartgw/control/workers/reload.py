@@ -4,7 +4,8 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_NEEDED
 
 FIXED = (
     ("cluster",),
@@ -84,6 +85,6 @@ class Reloads:
             first, *more = self._rejected.splitlines()
             why = f"{first} (and {len(more)} more)" if more else first
             loaded = f"{datetime.fromtimestamp(self._loaded_at, UTC):%Y-%m-%d %H:%M} UTC"
-            yield PartFault(ProblemId.CONFIG_REJECTED, {"loaded": loaded, "why": why})
+            yield PartFault(CONFIG_REJECTED, {"loaded": loaded, "why": why})
         elif self._kept:
-            yield PartFault(ProblemId.RESTART_NEEDED, {"settings": ", ".join(self._kept)})
+            yield PartFault(RESTART_NEEDED, {"settings": ", ".join(self._kept)})

@@ -4,7 +4,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
+from smartgw.features.apps.problems import CATALOG_BYPASSED
 from smartgw.features.apps.rule_records import RulesHead, upstream_apps
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.policy import AppState
@@ -72,4 +73,4 @@ def _fault(app: App, catalogs: Sequence[App], how: str, fix: str) -> PartFault:
     own = next((one for one in catalogs if one.belongs_to == app.belongs_to), None)
     catalog = "another tenant's catalog" if own is None else f'catalog "{own.app_id}"'
     facts = {"app": app.app_id, "how": how, "catalog": catalog, "next": fix}
-    return PartFault(ProblemId.CATALOG_BYPASSED, facts, Subject(SubjectKind.APP, app.app_id))
+    return PartFault(CATALOG_BYPASSED, facts, Subject(SubjectKind.APP, app.app_id))

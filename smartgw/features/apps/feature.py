@@ -1,7 +1,10 @@
 """Connects the apps feature to the gateway."""
 
 from smartgw.control.feature import Feature
+from smartgw.features.apps.problems import CATALOG_BYPASSED
 
 
 class AppsFeature(Feature):
     """Apps and their routing rules."""
+
+    problems = (CATALOG_BYPASSED,)

@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.load import Settings, split_host_port
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.authorities import Authorities
@@ -21,6 +21,7 @@ from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.problems import DISK_FULL
 from smartgw.state.service import MakeBus
 from smartgw.state.side_bucket import RecordBucket
 from smartgw.state.side_bucket_file import FILE, KeptRecords
@@ -127,7 +128,7 @@ class OrderedCertificates:
         yield from self._bucket.faults()
         yield from self.orders.faults()
         if fault := self._unkept or self._bucket.unkept:
-            yield PartFault(ProblemId.DISK_FULL, {"why": f"the certificates {fault}"})
+            yield PartFault(DISK_FULL, {"why": f"the certificates {fault}"})
 
     def _open(self, folder: Path | None) -> KeptRecords:
         """Open the file of records, in a folder that ends with this process if need be."""

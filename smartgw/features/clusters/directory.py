@@ -14,6 +14,7 @@ from typing import Any
 from smartgw.base.settings.peers import PeersConfig
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.clusters.problems import directory_faults
 from smartgw.features.clusters.sources import Failure, ListFile, Source, Validator
 from smartgw.routing.clusters.view import (
     FAULTS,
@@ -21,7 +22,6 @@ from smartgw.routing.clusters.view import (
     Directory,
     Mode,
     SourceFault,
-    directory_faults,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

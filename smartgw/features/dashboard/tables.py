@@ -10,7 +10,7 @@ from smartgw.base.telemetry.problem import Severity
 from smartgw.base.telemetry.traffic_counts import HostCounts, median_ms
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.health.traffic_history import is_failure
-from smartgw.features.hosts.problems import HostWatch
+from smartgw.features.hosts.monitor import HostWatch
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import App
 from smartgw_hosts.registry.records import HostRecord, HostState

@@ -10,7 +10,8 @@ from typing import Any, Final
 from smartgw.base.errors import counted
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.dns.problems import SECONDARY_LAGGING
 from smartgw.features.dns.records import head_key
 from smartgw.features.dns.settings import DnsConfig, SecondaryConfig, tsig_secret
 from smartgw.features.dns.store import ZoneStore, catalog_offset
@@ -168,7 +169,7 @@ class Secondaries:
                 "zones": counted(len(late[0].behind), "zone"),
                 "why": self._fault(late[0], origin) or "takes NOTIFY, but loads nothing",
             }
-            yield PartFault(ProblemId.SECONDARY_LAGGING, facts)
+            yield PartFault(SECONDARY_LAGGING, facts)
 
     def families(self) -> Iterator[Family]:
         """Yield the metrics."""

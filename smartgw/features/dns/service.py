@@ -19,10 +19,11 @@ from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
 from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
+from smartgw.features.dns.problems import GATEWAY_CLOCK, ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
@@ -210,12 +211,12 @@ class Nameserver:
         """Yield what is wrong now."""
         faults = self.zones.faults
         if not self.known and self.zones.waiting:
-            yield PartFault(ProblemId.ZONES_LOADING, {"waiting": self.zones.waiting})
+            yield PartFault(ZONES_LOADING, {"waiting": self.zones.waiting})
         if faults:
             names = ", ".join(text_of(origin) for origin in sorted(faults)[:SHOWN])
             more = f" and {len(faults) - SHOWN} more" if len(faults) > SHOWN else ""
             facts = {"count": len(faults), "zones": names + more, "why": faults[min(faults)]}
-            yield PartFault(ProblemId.ZONE_REJECTED, facts)
+            yield PartFault(ZONE_REJECTED, facts)
         parts = [part for part in (self.secondaries, self._upkeep) if part is not None]
         for part in parts:
             yield from part.faults()
@@ -225,7 +226,7 @@ class Nameserver:
                 "minutes": round(abs(ahead) / 60),
                 "side": "behind" if ahead < 0 else "ahead of",
             }
-            yield PartFault(ProblemId.GATEWAY_CLOCK, facts)
+            yield PartFault(GATEWAY_CLOCK, facts)
 
     def status(self) -> dict[str, Any]:
         """Return the section of the status."""

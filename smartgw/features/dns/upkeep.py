@@ -5,9 +5,10 @@ import logging
 from collections.abc import Iterator
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
+from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.control.health.events import named
 from smartgw.features.dns.keys import ZoneKeys
+from smartgw.features.dns.problems import DS_MISMATCH, SIGNATURES_EXPIRING
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signing import SigningState, UnsafeStep, utc_text
@@ -131,6 +132,6 @@ class SigningUpkeep:
                 "end": utc_text(min(zone.signer.validity[1] for zone in late)),
             }
             severity = Severity.CRITICAL if now > fresh else None
-            yield PartFault(ProblemId.SIGNATURES_EXPIRING, facts, severity=severity)
+            yield PartFault(SIGNATURES_EXPIRING, facts, severity=severity)
         if names := sorted(map(text_of, self._keys.mismatched & self.zones.keys())):
-            yield PartFault(ProblemId.DS_MISMATCH, {"zones": named(names), "zone": names[0]})
+            yield PartFault(DS_MISMATCH, {"zones": named(names), "zone": names[0]})

@@ -16,12 +16,13 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState, Life
 from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.prober import ProofProber, Seen
+from smartgw.features.domains.problems import DOMAIN_UNPROVEN
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict, verdict_of
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered
 from smartgw.features.domains.records import (
@@ -150,9 +151,7 @@ class DomainWatcher:
             why, _, remedy = hints.hint(looks[0].finding, looks[0].proof, records).partition(": ")
             facts = {"domain": claim.domain, "app": claim.app_id, "why": why}
             facts["next"] = remedy[:1].upper() + remedy[1:]
-            yield PartFault(
-                ProblemId.DOMAIN_UNPROVEN, facts, Subject(SubjectKind.DOMAIN, claim.domain)
-            )
+            yield PartFault(DOMAIN_UNPROVEN, facts, Subject(SubjectKind.DOMAIN, claim.domain))
 
     @property
     def quorum(self) -> int:

@@ -6,9 +6,11 @@ from typing import Any
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family, gauge
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.cache_file import LastGood
 from smartgw.features.hosts.recording import Recording
+from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.event_log import RecordedPool
 from smartgw_hosts.registry.pool import Pool
@@ -96,7 +98,7 @@ class DiscoveryState:
         if self._last_good is not None:
             yield from self._last_good.faults()
         if self._recording is not None and self._recording.fault:
-            yield PartFault(ProblemId.DISK_FULL, {"why": f"the recording {self._recording.fault}"})
+            yield PartFault(DISK_FULL, {"why": f"the recording {self._recording.fault}"})
 
     def status(self) -> dict[str, Any]:
         """Return the sections of the status. A part that is off is None."""
@@ -110,7 +112,7 @@ def lagging(listener: Discovery | None, now: float) -> Iterator[PartFault]:
     """Yield a fault if the event loop runs late. This demotes no host (1.7)."""
     recent = 0.0 if listener is None else listener.lag.recent(now)
     if recent >= LAGGING:
-        yield PartFault(ProblemId.GATEWAY_OVERLOADED, {"late": round(recent * 1000)})
+        yield PartFault(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})
 
 
 def lag_families(listener: Discovery | None, now: float) -> Iterable[Family]:

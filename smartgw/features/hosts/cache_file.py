@@ -9,9 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.hosts.problems import HOSTS_RESTORED
 from smartgw.state.disk.folder import FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
 from smartgw.state.disk.signed import COUNTS, Form, malformed
+from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -191,12 +193,12 @@ class LastGood(SnapshotWriter[Contents]):
         """Yield a fault if the hosts are still those from the file."""
         if self.restored is not None and not self._whole():
             age = max(0.0, self._wall() - self.restored.time)
-            yield PartFault(ProblemId.HOSTS_RESTORED, {"age": round(age)})
+            yield PartFault(HOSTS_RESTORED, {"age": round(age)})
 
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
         if self.fault:
-            yield PartFault(ProblemId.DISK_FULL, {"why": f"the hosts {self.fault}"})
+            yield PartFault(DISK_FULL, {"why": f"the hosts {self.fault}"})
 
     def status(self) -> dict[str, Any]:
         """Return the section of the status. Ages are in seconds."""

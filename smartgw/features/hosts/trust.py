@@ -9,7 +9,8 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
+from smartgw.features.hosts.problems import ENROLMENT_REJECTED
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.registry.enrolment_file import POLL_SECONDS, EnrolmentFile
 
@@ -57,7 +58,7 @@ class Trust:
         """Return what is wrong now."""
         if self._file is None or not self._file.refused:
             return []
-        return [PartFault(ProblemId.ENROLMENT_REJECTED, {"why": self._file.refused})]
+        return [PartFault(ENROLMENT_REJECTED, {"why": self._file.refused})]
 
     async def watch(self, changed: Changed) -> None:
         """Call `changed` on the event loop with each new list. It runs until it is cancelled."""

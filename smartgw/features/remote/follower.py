@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.heartbeat import ReportedRefusal
 from smartgw.features.remote.cache import KeptBundle
 from smartgw.features.remote.client import SourceAnswer, SourceAway, SourceClient
@@ -16,6 +16,7 @@ from smartgw.features.remote.verify import Addressee, TakenBundle
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import HighestSeen
 from smartgw.state.disk.signed import SnapshotRefused
+from smartgw.state.problems import STATE_DOWN
 from smartgw.state.view import OnChange
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -77,9 +78,7 @@ class BundleFollower:
         if self.fault:
             effect = f"Apps are served by the bundle of {self.age or 0:.0f} s ago."
             step = "Check the gateways of state.from, and there: smartgw gateways"
-            yield PartFault(
-                ProblemId.STATE_DOWN, {"why": self.fault, "effect": effect, "next": step}
-            )
+            yield PartFault(STATE_DOWN, {"why": self.fault, "effect": effect, "next": step})
 
     async def restore(self) -> Desired | None:
         """Take the last good bundle from the disk, if there is one. Never raises."""

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 from smartgw.base.readiness import Phase
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family, by_label
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, named
 from smartgw.control.health.heartbeat import GatewayReport
@@ -23,6 +23,7 @@ from smartgw.control.sync.applier import Acceptance
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.participant import Participant, TrialPlane
+from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.reports import Hearing, report_seconds
 from smartgw.features.rollouts.rollout import Rollout, rollout_in, under_way
@@ -128,9 +129,7 @@ class Rollouts:
                 why = self.hearing.why_not_promoted(rollout, time.time())
             if why:
                 facts = {"rollout": rollout.id, "why": why}
-                yield PartFault(
-                    ProblemId.ROLLOUT_STUCK, facts, Subject(SubjectKind.ROLLOUT, rollout.id)
-                )
+                yield PartFault(ROLLOUT_STUCK, facts, Subject("rollout", rollout.id))
 
     def families(self) -> Iterator[Family]:
         """Yield the metric of the rollouts under way."""

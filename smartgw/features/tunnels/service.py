@@ -20,7 +20,7 @@ from smartgw.base.identity import identity_of
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.base.telemetry.labels import TunnelEnd
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.features.hosts.cache import DiscoveryState
@@ -37,6 +37,7 @@ from smartgw.features.tunnels.anonymous_limit import StrangerLimit
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
+from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.routing.clusters.view import ClusterView
@@ -228,12 +229,12 @@ class HostTunnels:
             self._complete_at = now
         elif now >= self._complete_at + START_SECONDS:
             facts = {"there": counts[place], "all": wanted, "place": place}
-            yield PartFault(ProblemId.TUNNELS_MISSING, facts)
+            yield PartFault(TUNNELS_MISSING, facts)
         if len(self.cluster_keys) > 1 and now >= self._began + START_SECONDS:
             at_risk = (PinState.MISSING_KEY, PinState.UNKNOWN)
             hosts = [host.host_id for host in self.host_pins() if host.state in at_risk]
             if hosts:
-                yield PartFault(ProblemId.CLUSTER_KEY_PENDING, {"hosts": named(hosts)})
+                yield PartFault(CLUSTER_KEY_PENDING, {"hosts": named(hosts)})
 
     # ---- key rotation (13.4) ----
 

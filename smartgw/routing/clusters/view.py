@@ -4,13 +4,12 @@ If no source can be read, the last good list stays in force for a grace period. 
 cluster stays on the list: only a new list removes it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity
-from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterListFault, ClusterState
+from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterListFault
 from smartgw_hosts.protocol.identity import PublicKey
 
 Keys = Mapping[str, tuple[PublicKey, ...]]
@@ -182,41 +181,3 @@ class Directory:
         else:
             keys = {c.id: c.keys for c in clusters.clusters if c.counts and c.id != self._own_id}
         self.view = ClusterView(mode, self._own_id, clusters, keys)
-
-
-def directory_faults(
-    view: ClusterView, own_key: PublicKey | None, source: str, why: str
-) -> Iterator[PartFault]:
-    """Yield what is wrong with the directory.
-
-    Args:
-        own_key: the key of this cluster, which the directory should list.
-        source: the name of the source in use, or of a failing one.
-        why: why that one fails, or empty.
-    """
-    if view.mode is Mode.NONE:
-        return
-    if view.clusters is None or view.mode is Mode.UNKNOWN:
-        why = why or "its list of clusters is empty"
-        effect = "No owner is known, so every cluster serves all apps itself."
-        facts = {"why": why, "effect": effect, "source": source}
-        yield PartFault(ProblemId.DIRECTORY_DOWN, facts, severity=Severity.CRITICAL)
-        return
-    if why:
-        grace = view.mode is Mode.GRACE
-        effect = "Nothing fails yet: the last good list is in force." if grace else _OTHER_SOURCE
-        facts = {"why": why, "effect": effect, "source": source}
-        yield PartFault(ProblemId.DIRECTORY_DOWN, facts)
-    own = view.clusters.get(view.own_id)
-    if own is None:
-        fault = f"it does not list {view.own_id}"
-    elif own.state is ClusterState.GONE:
-        fault = f"it lists {view.own_id} as gone"
-    elif own_key is not None and own_key not in own.keys:
-        fault = f"it does not list our key, {own_key.text}, for {view.own_id}"
-    else:
-        return
-    yield PartFault(ProblemId.DIRECTORY_MISMATCH, {"why": fault, "cluster": view.own_id})
-
-
-_OTHER_SOURCE = "Nothing: another source gives the list."

@@ -21,13 +21,13 @@ from pathlib import Path
 import pytest
 
 from infra.release import __main__ as release
+from smartgw.app import PROBLEM_TYPES
 from smartgw.base import readiness
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.readiness import Phase
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TokenFault
-from smartgw.base.telemetry.problem import ProblemId
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.sync.models import ChangeWrite
 from smartgw.control.workers.reload import FIXED
@@ -441,7 +441,7 @@ def test_what_readiness_says_is_described() -> None:
 def test_each_problem_has_a_section() -> None:
     """17.1: whoever reads a problem finds under its id what it means and what to do."""
     headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
-    assert sorted(headings) == sorted(ProblemId)
+    assert sorted(headings) == [one.id for one in PROBLEM_TYPES]
 
 
 def test_faults_of_the_snapshot_are_described() -> None:

@@ -22,12 +22,14 @@ import dns.rrset
 import pytest
 
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.problem import ProblemId, Severity
+from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.features.certificates import rotation
 from smartgw.features.certificates.acme import authorities, orders, renewal_windows
 from smartgw.features.certificates.acme import propagation as witnesses
 from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
+from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.records import CertificateRecord, certificate_key, root_key
 from smartgw.features.certificates.wiring import OrderedCertificates
 from smartgw.features.dns.service import Nameserver
@@ -37,6 +39,7 @@ from smartgw.state.bus import make_bus
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict
 from smartgw.state.kinds import register
+from smartgw.state.problems import BUCKET_LOST
 from smartgw_certs import account, lease, schedule
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
@@ -142,9 +145,9 @@ class Gateway:
         """Return how many times in a row a tenant's orders, or all orders, have been paused."""
         return self.orders._pauses.get(tenant, orders._NO_PAUSE).count
 
-    def problems(self, name: str = NAME) -> dict[ProblemId, Any]:
+    def problems(self, name: str = NAME) -> dict[ProblemType, Any]:
         faults = self.service.faults()
-        return {fault.id: fault for fault in faults if fault.facts.get("name") == name}
+        return {fault.type: fault for fault in faults if fault.facts.get("name") == name}
 
 
 class Fleet:
@@ -429,7 +432,7 @@ async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     record = gateway.record()
     assert "cannot be reached" in record.reason
     assert (record.failures, record.lately) == (0, ())
-    assert ProblemId.CERTIFICATE_MISSING in gateway.problems()
+    assert CERTIFICATE_MISSING in gateway.problems()
 
     async with ca:
         await gateway.certificate()
@@ -448,9 +451,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(fleet: Flee
         gateway.serve_hostnames(NAME, other)
         await asyncio.sleep(0.3)  # several times the delay before a first order
         assert ca.orders() == 0
-        assert (
-            "all orders wait" in gateway.problems(other)[ProblemId.CERTIFICATE_MISSING].facts["why"]
-        )
+        assert "all orders wait" in gateway.problems(other)[CERTIFICATE_MISSING].facts["why"]
 
         assert await gateway.orders.renew(NAME)
         await gateway.certificate()
@@ -483,7 +484,7 @@ async def test_certificates_survive_an_emptied_bucket(
     nats = fleet._nats
     await asyncio.to_thread(ask, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
     if loss == "DELETE":
-        await until(lambda: ProblemId.BUCKET_LOST in [one.id for one in gateway.service.faults()])
+        await until(lambda: BUCKET_LOST in [one.type for one in gateway.service.faults()])
         await asyncio.to_thread(ask, nats, *jetstream.create_question(name, 1, BucketKind.CERTS))
         # A gateway without a copy begins an order in the new bucket.
         order = CertificateRecord(before.names).encode()
@@ -544,12 +545,12 @@ async def test_a_manual_renewal_skips_the_check_that_failed(fleet: Fleet, pebble
     ("days_left", "expected"),
     [
         (16, {}),
-        (14, {ProblemId.CERTIFICATE_EXPIRING: None}),
-        (-1, {ProblemId.CERTIFICATE_EXPIRING: Severity.CRITICAL}),
+        (14, {CERTIFICATE_EXPIRING: None}),
+        (-1, {CERTIFICATE_EXPIRING: Severity.CRITICAL}),
     ],
 )
 async def test_an_overdue_renewal_is_reported(
-    fleet: Fleet, days_left: int, expected: dict[ProblemId, Severity | None]
+    fleet: Fleet, days_left: int, expected: dict[ProblemType, Severity | None]
 ) -> None:
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])

@@ -8,8 +8,9 @@ import sys
 
 import pytest
 
-from smartgw.base.os.exhaustion import exhausted, faults
+from smartgw.base.os.exhaustion import exhausted
 from smartgw.base.telemetry.counters import Counters
+from smartgw.control.health.capacity import exhaustion_faults
 from tests.e2e.drills import ports
 from tests.support.reported_errors import told as faults_told
 
@@ -52,6 +53,6 @@ def test_what_others_did_is_theirs(error: int | None) -> None:
 def test_readyz_says_so_while_it_lasts() -> None:
     """11.3: what works less well is said, and no longer than it does."""
     counters = Counters()
-    assert list(faults(counters)) == []
+    assert list(exhaustion_faults(counters)) == []
     counters.sockets_exhausted = 2
-    assert "no free local port" in faults_told(faults(counters))[0]
+    assert "no free local port" in faults_told(exhaustion_faults(counters))[0]

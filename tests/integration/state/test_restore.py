@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.load import Settings
-from smartgw.base.telemetry.problem import ProblemId
 from smartgw.features.backup import archive
 from smartgw.features.backup.archive import (
     Backup,
@@ -26,6 +25,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.kinds import Record, app_key, encode, key_of, register
+from smartgw.state.problems import BUCKET_LOST
 from tests.support.paths import REPO
 from tests.support.state_stores import Gateways, NatsCluster, until
 
@@ -185,7 +185,7 @@ async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways
     # Force a check that begins after the write.
     running.store._follower.fault = "not checked yet"
     await until(lambda: "new and empty" in running.store.fault)
-    assert [fault.id for fault in running.store.faults()] == [ProblemId.BUCKET_LOST]
+    assert [fault.type for fault in running.store.faults()] == [BUCKET_LOST]
     assert running.store.desired.app("live") is not None
 
 

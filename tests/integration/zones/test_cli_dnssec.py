@@ -53,7 +53,7 @@ async def zones(run: Run) -> Run:
 
 
 def problems(gateway: FakeGateway) -> dict[str, Any]:
-    return {fault.id: fault.facts for fault in gateway.dns.faults()}
+    return {fault.type.id: fault.facts for fault in gateway.dns.faults()}
 
 
 async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -> None:

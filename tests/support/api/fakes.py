@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from smartgw.app import PROBLEM_TYPES
 from smartgw.base.readiness import Phase
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import AuthConfig, Settings
@@ -27,7 +28,7 @@ from smartgw.control.sync.acks import GatewayAnswers
 from smartgw.features.certificates.acme.orders import CertificateOrders
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.features.hosts.problems import HostWatch
+from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.metering.ledger import UsageLedger
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.explain import Question
@@ -188,6 +189,7 @@ class FakeWatch:
 
 @dataclass(slots=True)
 class FakeGateway:
+    problem_types = PROBLEM_TYPES
     watch: FakeWatch = field(default_factory=FakeWatch)
     leaving: FakeLeaving = field(default_factory=FakeLeaving)
     tunnels: FakeTunnels = field(default_factory=FakeTunnels)

@@ -2,7 +2,7 @@
 
 from smartgw.base.telemetry.problem import Problem
 from smartgw.control.health.root_cause import judge
-from smartgw.features.hosts.problems import HostWatch
+from smartgw.features.hosts.monitor import HostWatch
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.support.reported_errors import GATEWAY

@@ -1,19 +1,22 @@
 """Sample problems for tests of reports and their rendering."""
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.control.health.problems import CLIENTS_LIMITED, GATEWAY_OVERLOADED
+from smartgw.features.hosts.problems import APP_DOWN
+from smartgw.state.problems import BUS_DOWN, STATE_DOWN
 
-BUS = PartFault(ProblemId.BUS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
-STATE = PartFault(ProblemId.STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
-SLOW = PartFault(ProblemId.GATEWAY_OVERLOADED, {"late": 90})
+BUS = PartFault(BUS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
+STATE = PartFault(STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
+SLOW = PartFault(GATEWAY_OVERLOADED, {"late": 90})
 SHOP = Subject(SubjectKind.APP, "shop")
 LIMITED = PartFault(
-    ProblemId.CLIENTS_LIMITED,
+    CLIENTS_LIMITED,
     {"app": "shop", "refused": 1, "requests": 2, "client": "c", "share": 100, "limit": ""},
     SHOP,
     requests=1,
 )
 DOWN = PartFault(
-    ProblemId.APP_DOWN,
+    APP_DOWN,
     dict.fromkeys(("app", "cluster", "why", "effect", "next"), "x"),
     SHOP,
 )

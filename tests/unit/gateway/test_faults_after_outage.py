@@ -6,19 +6,20 @@ from unittest.mock import MagicMock
 import pytest
 
 from smartgw import app
-from smartgw.base.telemetry.problem import PartFault, ProblemId
+from smartgw.base.telemetry.problem import PartFault, ProblemType
+from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 
 
 @pytest.mark.parametrize(
     ("connected", "back_since", "expected"),
     [
         (False, 0.0, []),
-        (True, 0.0, [ProblemId.BUCKET_LOST]),
-        (True, 2e6, [ProblemId.BUCKET_LOST, ProblemId.STATE_DOWN]),
+        (True, 0.0, [BUCKET_LOST]),
+        (True, 2e6, [BUCKET_LOST, STATE_DOWN]),
     ],
 )
 def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
-    monkeypatch: pytest.MonkeyPatch, connected: bool, back_since: float, expected: list[ProblemId]
+    monkeypatch: pytest.MonkeyPatch, connected: bool, back_since: float, expected: list[ProblemType]
 ) -> None:
     monkeypatch.setattr(app, "_RETURN_SECONDS", 1e6)
     monkeypatch.setattr(app, "outage", lambda *_: ())
@@ -27,7 +28,7 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     gateway._bus.connected = connected
     gateway._bus.back_at = time.monotonic() - back_since
     gateway._shared.faults.return_value = [
-        PartFault(ProblemId.BUCKET_LOST),
-        PartFault(ProblemId.STATE_DOWN),
+        PartFault(BUCKET_LOST),
+        PartFault(STATE_DOWN),
     ]
-    assert [fault.id for fault in app.SmartGateway.faults(gateway)] == expected
+    assert [fault.type for fault in app.SmartGateway.faults(gateway)] == expected

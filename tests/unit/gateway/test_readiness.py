@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, judge
-from smartgw.base.telemetry.problem import PartFault, ProblemId
-from smartgw.control.health.texts import described
+from smartgw.base.telemetry.problem import PartFault, described
+from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from tests.support.reported_errors import GATEWAY
 
 GOOD: dict[str, Any] = {
@@ -19,7 +19,7 @@ GOOD: dict[str, Any] = {
     "undecided": (),
     "problems": (),
 }
-OVERLOADED = described(PartFault(ProblemId.GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
+OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.clusters.problems import directory_faults
 from smartgw.routing.clusters.view import (
     FAULTS,
     ClusterView,
     Directory,
     Mode,
     SourceFault,
-    directory_faults,
 )
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterListFault, parse
 from smartgw_hosts.protocol.identity import Identity, PublicKey

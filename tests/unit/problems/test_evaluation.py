@@ -2,21 +2,24 @@
 
 import pytest
 
-from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, ProblemId, Subject, SubjectKind
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory
+from smartgw.control.health.problems import APP_SLOW
 from smartgw.control.health.rising import Rising
 from smartgw.control.health.root_cause import judge
+from smartgw.features.hosts.problems import HOSTS_LOST
+from smartgw.state.problems import DISK_FULL
 from tests.support.problems.samples import BUS, DOWN, LIMITED, SHOP, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 
 SLOW_APP = PartFault(
-    ProblemId.APP_SLOW,
+    APP_SLOW,
     {"app": "shop", "now": "1 s", "usual": "1 ms", "where": "", "next": ""},
     SHOP,
 )
 LOST = PartFault(
-    ProblemId.HOSTS_LOST,
+    HOSTS_LOST,
     {
         "lost": 1,
         "all": 2,
@@ -67,7 +70,7 @@ def test_thousands_of_faults_hold_nobody_up() -> None:
     """17.2: the most urgent are told; what a fault quotes may be no text at all."""
     hosts = [Subject(SubjectKind.HOST, f"h{number:05}") for number in range(10_000)]
     facts = {"disk": "", "why": "caf\udce9\x1b"}
-    faults = [PartFault(ProblemId.DISK_FULL, facts, host) for host in hosts]
+    faults = [PartFault(DISK_FULL, facts, host) for host in hosts]
     first, second, *others = judge([*faults, BUS], GATEWAY)
     assert (first.id, second.subject) == ("bus_down", hosts[0])
     assert len(others) == MAX_PROBLEMS - 2

@@ -10,7 +10,7 @@ from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.events import EventLog
 from smartgw.control.health.root_cause import judge
 from smartgw.control.health.traffic import TrafficWatch
-from smartgw.features.hosts.problems import RESTART_SECONDS, STEP, HostWatch
+from smartgw.features.hosts.monitor import RESTART_SECONDS, STEP, HostWatch
 from smartgw_hosts.registry.records import HostState
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY

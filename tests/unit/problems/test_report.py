@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.base.telemetry.problem import Severity
+from smartgw.base.telemetry.problem import Severity, described
 from smartgw.cli.tables import present_problems
 from smartgw.control.health.api import problem_json
 from smartgw.control.health.heartbeat import (
@@ -21,7 +21,6 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.control.health.history import Course
 from smartgw.control.health.root_cause import judge
-from smartgw.control.health.texts import described
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
 from tests.support.problems.samples import BUS, DOWN, SLOW, STATE

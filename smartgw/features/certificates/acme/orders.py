@@ -17,7 +17,7 @@ from typing import Any, Final
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import PartFault, Severity, Subject
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL
@@ -28,9 +28,10 @@ from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
 from smartgw.features.certificates.data.cache import SleepingCertificates
-from smartgw.features.certificates.data.files import ends_in
+from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING, ends_in
 from smartgw.features.certificates.hints import hint
 from smartgw.features.certificates.overview import Overview, state_of
+from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.records import (
     ACCOUNT,
     CERTIFICATES,
@@ -583,9 +584,9 @@ class CertificateOrders:
                 continue
             left = 0.0 if known is None else known.record.not_after - now
             facts = {"name": name, "why": self._course(name, general)}
-            subject = Subject(SubjectKind.CERTIFICATE, name)
+            subject = Subject("certificate", name)
             if known is None or not self._sleeping.of(name):
-                yield PartFault(ProblemId.CERTIFICATE_MISSING, facts, subject)
+                yield PartFault(CERTIFICATE_MISSING, facts, subject)
             elif _LEAST_LIFE * left < known.record.not_after - known.record.not_before:
                 facts |= {
                     "ends": ends_in(left),
@@ -593,7 +594,7 @@ class CertificateOrders:
                     "next": "See the reason and the next attempt: smartgw certs",
                 }
                 severity = Severity.CRITICAL if left <= 0 else None
-                yield PartFault(ProblemId.CERTIFICATE_EXPIRING, facts, subject, severity)
+                yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
 
     def _course(self, name: str, general: str) -> str:
         """Return why there is no newer certificate, and the next attempt, as the end of a line.

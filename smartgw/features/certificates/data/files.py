@@ -12,7 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, ProblemId, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import (
+    PartFault,
+    ProblemType,
+    Severity,
+    Subject,
+)
 from smartgw_certs.checks import REMEDIES, CertificateRefused, peek, read
 from smartgw_certs.choice import Certificate
 from smartgw_hosts.registry.enrolment_file import file_stamp
@@ -26,6 +31,14 @@ EXPIRING: Final = 14 * 86_400
 """Seconds before its end from which on a certificate is a problem."""
 
 _log = logging.getLogger(__name__)
+
+CERTIFICATE_EXPIRING = ProblemType(
+    id="certificate_expiring",
+    severity=Severity.WARNING,
+    message="The certificate of {name} {ends}{why}.",
+    effect="{effect}",
+    next="{next}",
+)
 
 
 def ends_in(left: float) -> str:
@@ -101,8 +114,8 @@ class _Followed:
             "next": f"Put a new certificate into {file}. The gateway reads it by itself.",
         }
         severity = Severity.CRITICAL if left <= 0 else None
-        subject = Subject(SubjectKind.CERTIFICATE, name)
-        yield PartFault(ProblemId.CERTIFICATE_EXPIRING, facts, subject, severity)
+        subject = Subject("certificate", name)
+        yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
 
     def _stamp(self) -> object:
         return file_stamp(self._certificate), file_stamp(self._key)

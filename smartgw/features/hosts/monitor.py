@@ -1,0 +1,372 @@
+"""Finds lost and unproven hosts, and apps that no host serves.
+
+It follows the changes of the pool, so that healthy hosts cost a search nothing. The apps of the
+others are looked at in steps.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Final
+
+from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.sharded_dict import ShardedDict
+from smartgw.base.telemetry.traffic_counts import add_up
+from smartgw.control.health.events import SHOWN, EventKind, EventLog, named
+from smartgw.features.hosts.problems import (
+    APP_DOWN,
+    CLOCK_SKEW,
+    HOST_DUPLICATE,
+    HOST_NOT_ENROLLED,
+    HOST_UNPROVEN,
+    HOSTS_LOST,
+)
+from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.challenge import Proof
+from smartgw_hosts.protocol.messages import (
+    APP_UNHEALTHY,
+    APP_UNREACHABLE,
+    APP_UNRESPONSIVE,
+    MessageFault,
+)
+from smartgw_hosts.registry.records import HostRecord, HostState
+
+RESTART_SECONDS: Final = 10.0
+"""An app whose hosts all left in order may be restarting for so long."""
+STEP: Final = 500
+"""Apps that a search looks at in one step."""
+
+_VERIFICATION: Final = "verification: "
+_IMPOSTORS: Final = frozenset(
+    f"{_VERIFICATION}{proof}" for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
+)
+"""Another program answers at the host's address."""
+_GONE: Final = frozenset(
+    {"lease_expired", *(f"{_VERIFICATION}{one}" for one in (Proof.UNREACHABLE, Proof.TIMEOUT))}
+)
+"""The process or its machine does not answer. Which of these shows it is chance."""
+_UNTRUSTED: Final = frozenset(
+    {
+        str(MessageFault.NOT_ENROLLED),
+        str(MessageFault.WRONG_CLUSTER),
+        str(MessageFault.EXPIRED_ENROLMENT),
+        str(MessageFault.KEY_CHANGED),
+    }
+)
+_QUIET: Final = frozenset({"left", "verified", "unverified", "restored"})
+_APP_FIXES: Final = {
+    APP_UNREACHABLE: "start the app; the host itself runs.",
+    APP_UNHEALTHY: "read the app's log to see why it fails its health check.",
+    APP_UNRESPONSIVE: "check whether the app is frozen or overloaded, and restart it if needed.",
+}
+_HOST_FIX: Final = (
+    "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
+)
+
+Owns = Callable[[str], bool]
+_Effect = Callable[[Sequence[str], bool], str]
+"""Describes the effect of apps without a host, given whether this cluster owns them."""
+
+
+class HostWatch:
+    """Knows which hosts are not healthy, and how many hosts each app has.
+
+    `cluster` is this one. Hosts that dial the gateway have no address here.
+    """
+
+    def __init__(self, cluster: str, events: EventLog) -> None:
+        self._cluster = cluster
+        self._events = events
+        self._hosts: dict[str, HostRecord] = {}
+        self._sick: dict[str, HostRecord] = {}
+        self._healthy: ShardedDict[int] = ShardedDict()
+        self._known: ShardedDict[int] = ShardedDict()
+        self._unserved: dict[str, tuple[float, HostRecord]] = {}
+        self._missed: dict[str, float] = {}
+
+    @property
+    def healthy(self) -> int:
+        """The number of healthy hosts."""
+        return len(self._hosts) - len(self._sick)
+
+    @property
+    def total(self) -> int:
+        """The number of all hosts."""
+        return len(self._hosts)
+
+    @property
+    def apps(self) -> Sequence[str]:
+        """The apps that verified hosts announce."""
+        return tuple(self._known)
+
+    def of_app(self, app_id: str) -> tuple[int, int]:
+        """Return how many hosts of an app are healthy, and how many it has."""
+        healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
+        return healthy.get(app_id, 0), known.get(app_id, 0)
+
+    def follow(self, updates: Iterable[HostRecord], removed: Iterable[str], now: float) -> None:
+        """Apply changed and removed hosts. `now` is monotonic."""
+        for record in updates:
+            before = self._hosts.get(record.host_id)
+            self._replace(record.host_id, before, record, now)
+            if before is None or (before.state, before.reason) != (record.state, record.reason):
+                what = f"{record.state} ({record.reason})"
+                self._events.note(EventKind.HOST, record.host_id, what)
+        for host_id in removed:
+            if (before := self._hosts.get(host_id)) is not None:
+                self._replace(host_id, before, after=None, now=now)
+
+    def _replace(
+        self, host_id: str, before: HostRecord | None, after: HostRecord | None, now: float
+    ) -> None:
+        touched: dict[str, HostRecord] = {}
+        for record, step in ((before, -1), (after, 1)):
+            # Whoever has never been verified serves nothing, whatever it announces.
+            if record is None or record.verified_at is None:
+                continue
+            for app_id in record.apps:
+                touched.setdefault(app_id, record)
+                add_up(self._known.shard(app_id), app_id, step)
+                if record.state is HostState.HEALTHY:
+                    add_up(self._healthy.shard(app_id), app_id, step)
+        for app_id, last in touched.items():
+            if app_id in self._healthy:
+                self._unserved.pop(app_id, None)
+            else:
+                self._unserved.setdefault(app_id, (now, last))
+        self._sick.pop(host_id, None)
+        if after is None:
+            del self._hosts[host_id]
+            return
+        self._hosts[host_id] = after
+        if after.state is not HostState.HEALTHY:
+            self._sick[host_id] = after
+
+    # ---- what is wrong ----
+
+    def faults(
+        self,
+        now: float,
+        *,
+        skewed: Sequence[HostRecord],
+        owns: Owns,
+        expected: Callable[[str], bool],
+        peers: bool,
+        duplicates: Iterable[tuple[str, str]] = (),
+        missed: Iterable[str] = (),
+        catalog_only: Callable[[str], bool] = lambda _: False,
+    ) -> Iterator[PartFault | None]:
+        """Yield the faults of hosts and apps, and None between steps. Hosts may change meanwhile.
+
+        Args:
+            skewed: hosts whose messages are ignored because of their clock.
+            owns: whether this cluster owns an app.
+            expected: whether an app is registered and active.
+            peers: other clusters can answer reads.
+            duplicates: hosts with two processes, and the address of the older one.
+            missed: apps whose recent requests found no host.
+            catalog_only: whether an app is reached only as a deployment of a catalog.
+        """
+        without_host = partial(_without_host, peers=peers, catalog_only=catalog_only)
+        for host_id, address in duplicates:
+            facts: dict[str, object] = {"host": host_id, "address": address.partition("://")[2]}
+            yield PartFault(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, host_id))
+        by_reason: defaultdict[str, list[HostRecord]] = defaultdict(list)
+        wrong = {record.host_id for record in skewed}
+        for record in self._sick.values():
+            if record.host_id not in wrong:
+                by_reason[_class_of(record.reason)].append(record)
+        if skewed:
+            facts = {"hosts": _names(skewed), "why": skewed[0].detail}
+            yield PartFault(CLOCK_SKEW, facts, self._subject)
+        explained: set[str] = set()
+        for some in _in_steps(chain.from_iterable(map(self._apps_of, wrong))):
+            explained.update(some)
+            yield None
+        for reason, records in sorted(by_reason.items()):
+            if reason in _QUIET:
+                continue
+            if reason in _UNTRUSTED:
+                yield _untrusted(reason, records, self._cluster)
+            elif lost := [record for record in records if record.verified_at is not None]:
+                yield from self._lost(reason, lost, explained, owns, without_host)
+        down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
+        for some in _in_steps(list(self._unserved)):
+            for app_id in some:
+                if app_id in explained or app_id not in self._unserved:
+                    continue
+                since, last = self._unserved[app_id]
+                if not expected(app_id):
+                    if app_id not in self._known:
+                        del self._unserved[app_id]
+                elif now - since >= RESTART_SECONDS:
+                    down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
+            yield None
+        for (_, severe), (last, apps) in down.items():
+            yield self._down(last, sorted(apps), without_host, severe=severe)
+        # Only its requests show an app that never had a host here, or none since the last start.
+        self._missed = {
+            app_id: self._missed.get(app_id, now)
+            for app_id in missed
+            if app_id not in self._known and app_id not in self._unserved
+        }
+        late = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
+        if never := sorted(app_id for app_id in late if expected(app_id) and owns(app_id)):
+            yield self._never_served(never, without_host, peers=peers)
+
+    def _apps_of(self, host_id: str) -> Sequence[str]:
+        known = self._hosts.get(host_id)
+        return () if known is None else known.apps
+
+    @property
+    def _subject(self) -> Subject:
+        return Subject(SubjectKind.CLUSTER, self._cluster)
+
+    def _lost(
+        self,
+        reason: str,
+        records: Sequence[HostRecord],
+        explained: set[str],
+        owns: Owns,
+        without_host: _Effect,
+    ) -> Iterator[PartFault | None]:
+        """Yield one fault for all hosts with one reason, and add their apps to `explained`.
+
+        Impostors each have their own fault.
+        """
+        groups = [[record] for record in records] if reason in _IMPOSTORS else [records]
+        for group in groups:
+            apps: set[str] = set()
+            down: list[str] = []
+            severe = False
+            for some in _in_steps(chain.from_iterable(record.apps for record in group)):
+                new = set(some) - apps
+                apps |= new
+                explained |= new
+                found = self._unserved.keys() & new
+                # Only the first ones are named.
+                down += found if len(down) >= SHOWN else sorted(found)
+                severe = severe or any(map(owns, found))
+                yield None
+            severity = Severity.CRITICAL if severe else Severity.WARNING
+            facts: dict[str, object] = {
+                "effect": without_host(down, severe) if down else self._no_effect(apps)
+            }
+            if reason in _IMPOSTORS:
+                (host,) = group
+                what = reason.removeprefix(_VERIFICATION)
+                facts |= {
+                    "host": host.host_id,
+                    "address": host.address.partition("://")[2],
+                    "port": parse_address(host.address).port,
+                    "why": f"it answered with {host.detail}" if host.detail else what,
+                }
+                subject = Subject(SubjectKind.HOST, host.host_id)
+                yield PartFault(HOST_UNPROVEN, facts, subject, severity, apps=apps)
+                continue
+            reasons = sorted({one.reason.removeprefix(_VERIFICATION) for one in group})
+            addresses = sorted(one.address.partition("://")[2] for one in group if one.address)
+            # Whoever has never been verified is not missed.
+            strangers = sum(one.verified_at is None for one in self._sick.values())
+            facts |= {
+                "lost": len(group),
+                "all": len(self._hosts) - strangers,
+                "cluster": self._cluster,
+                "hosts": _names(group),
+                "at": f" ({named(addresses)})" if addresses else "",
+                "why": ", ".join(reasons),
+                "next": _APP_FIXES.get(reason, _HOST_FIX),
+            }
+            yield PartFault(HOSTS_LOST, facts, self._subject, severity, apps=apps)
+
+    def _no_effect(self, apps: set[str]) -> str:
+        first = next(iter(apps), "")
+        if len(apps) > 1:
+            return f"Nothing fails yet: the {len(apps)} apps have other hosts."
+        served, known = self.of_app(first)
+        return f"Nothing fails yet: {first} has {served} of {known} hosts."
+
+    def _down(
+        self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
+    ) -> PartFault:
+        """Return the fault of apps with the same last host. `severe`: this cluster owns them."""
+        address, names = last.address.partition("://")[2], named(apps)
+        machine = address.rpartition(":")[0] or "its machine"
+        effect = without_host(apps, severe)
+        if severe and len(apps) == 1:
+            effect += f" If that is intended: smartgw apps retire {names}"
+        facts = {
+            "app": names,
+            "cluster": self._cluster,
+            "why": f"the last one was {last.host_id}{f' at {address}' if address else ''}",
+            "effect": effect,
+            "next": f"On {machine}: start smartgw host again. With systemd: "
+            f"systemctl start smartgw-host@{last.host_id}",
+        }
+        severity = Severity.CRITICAL if severe else Severity.WARNING
+        kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
+        return PartFault(APP_DOWN, facts, Subject(kind, name), severity)
+
+    def _never_served(
+        self, apps: Sequence[str], without_host: _Effect, *, peers: bool
+    ) -> PartFault:
+        """Return the fault of apps of this cluster that have never had a healthy host."""
+        facts = {
+            "app": named(apps),
+            "cluster": self._cluster,
+            "why": "none has joined this cluster" + (", the owner" if peers else ""),
+            "effect": without_host(apps, True),
+            "next": f"Start a host in {self._cluster}. If one runs, add --check to its command.",
+        }
+        wanted = set(apps)
+        waiting = [
+            record
+            for record in self._sick.values()
+            if record.reason in _APP_FIXES and not wanted.isdisjoint(record.apps)
+        ]
+        if waiting:
+            hosts = _names(waiting)
+            facts["why"] = f"{hosts} joined, but cannot reach the app"
+            facts["next"] = f"Start the app. If it is running, the log of {hosts} has the reason."
+            if all(record.reason != APP_UNREACHABLE for record in waiting):
+                facts["why"] = f"{hosts} joined, but the app fails its health check"
+                facts["next"] = f"Fix the app. The log of {hosts} has the result of the check."
+        subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
+        return PartFault(APP_DOWN, facts, subject)
+
+
+def _in_steps(apps: Iterable[str]) -> Iterator[list[str]]:
+    rest = iter(apps)
+    while some := list(islice(rest, STEP)):
+        yield some
+
+
+def _without_host(
+    app_ids: Sequence[str], severe: bool, *, peers: bool, catalog_only: Callable[[str], bool]
+) -> str:
+    apps = named(app_ids)
+    if all(map(catalog_only, app_ids)):
+        return f"Model calls for {apps} fall back to another deployment, or get 503 if none is up."
+    if not severe:
+        return f"Nothing fails while the owner cluster of {apps} has a host."
+    if peers:
+        return f"Writes to {apps} get 503. So do reads, unless another cluster has a host."
+    return f"Clients of {apps} get 503."
+
+
+def _class_of(reason: str) -> str:
+    return "lease_expired" if reason in _GONE else reason
+
+
+def _untrusted(reason: str, records: Sequence[HostRecord], cluster: str) -> PartFault:
+    facts = {"hosts": _names(records), "why": reason}
+    # One that has served is one of ours, and was not left out by chance.
+    ours = any(record.verified_at is not None for record in records)
+    severity = Severity.WARNING if ours else None
+    subject = Subject(SubjectKind.CLUSTER, cluster)
+    return PartFault(HOST_NOT_ENROLLED, facts, subject, severity)
+
+
+def _names(records: Sequence[HostRecord]) -> str:
+    return named(sorted(record.host_id for record in records))
