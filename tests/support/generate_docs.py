@@ -201,7 +201,7 @@ def _has_app_metric(gateway: Gateway, text: bytes) -> bool:
 def metrics() -> str:
     """The table of metrics."""
     rows = ["| metric | kind | labels | what it is |", "|---|---|---|---|"]
-    for metric in exposition():
+    for metric in sorted(exposition(), key=lambda metric: metric.name):
         labels = ", ".join(f"`{label}`" for label in sorted(metric.labels))
         rows.append(f"| `{metric.name}` | {metric.kind} | {labels} | {metric.help} |")
     return "\n".join(rows)

@@ -1,7 +1,11 @@
 """The counters of the data path (contract 11.3)."""
 
-from collections.abc import Mapping
+# ruff: noqa: RUF009 (the helpers return dataclass fields)
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final
 
 from smartgw.base.capacity import CapacityLimit
@@ -10,61 +14,6 @@ from smartgw.base.telemetry.histogram import Histogram
 from smartgw.base.telemetry.labels import TokenFault, TokenKind, TunnelEnd
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.tunnel.opening import OpeningFault
-
-NAMES: Final = (
-    "attempts_failed",
-    "capacity_delayed",
-    "capacity_rejected",
-    "connections",
-    "connections_refused",
-    "connections_total",
-    "downstream_aborts",
-    "duration",
-    "epochs_differed",
-    "floods",
-    "failovers",
-    "forwards",
-    "forwards_received",
-    "handshakes",
-    "handshakes_failed",
-    "in_flight",
-    "limit_alone",
-    "limit_callers",
-    "limit_squeezed",
-    "limited",
-    "link_failures",
-    "links_accepted",
-    "links_opened",
-    "links_refused",
-    "marks",
-    "marks_refused",
-    "meter_unavailable",
-    "misplaced",
-    "model_cooldowns",
-    "model_fallbacks",
-    "openings_refused",
-    "own_errors",
-    "passed_on",
-    "peers_set_aside",
-    "received",
-    "refused",
-    "relays",
-    "requests",
-    "retries",
-    "sent",
-    "sockets_exhausted",
-    "store_away",
-    "store_checks",
-    "store_faults",
-    "store_trips",
-    "tunnel_ends",
-    "tunnels",
-    "upgrades",
-    "upstream_connections",
-    "upstream_connections_total",
-    "upstream_failures",
-)
-"""The attributes of Counters, because mypyc does not provide `__slots__`."""
 
 
 class StoreFault(StrEnum):
@@ -103,106 +52,125 @@ class FallbackCause(StrEnum):
     UNREACHABLE = "unreachable"
 
 
+def _counter(text: str) -> Any:
+    return field(default=0, metadata={"kind": "counter", "help": text})
+
+
+def _gauge(text: str) -> Any:
+    return field(default=0, metadata={"kind": "gauge", "help": text})
+
+
+def _labeled(label: str, values: Iterable[str], text: str) -> Any:
+    metadata = {"kind": "counter", "help": text, "label": label}
+    return field(default_factory=partial(dict.fromkeys, values, 0), metadata=metadata)
+
+
+@dataclass(eq=False, repr=False)
 class Counters:
     """The counters and gauges of one process.
 
+    A field declared with `_counter` or `_labeled` is exposed as `smartgw_<name>_total`, and one
+    declared with `_gauge` as `smartgw_<name>`. All fields are summed over the workers.
+
     Attributes:
-        requests: by the first digit of the status, 0 without a response.
-        refused: those of them that ended with an error of our own.
-        capacity_delayed, capacity_rejected: requests that a capacity limit queued or rejected.
-        links_opened, links_accepted: connections to and from peers' gateways.
-        marks, marks_refused: valid and refused forward tokens.
-        forwards: attempts at peers.
-        retries: requests that were sent again.
-        failovers: responses from another cluster than the intended one.
-        peers_set_aside: how often a peer's circuit breaker opened.
-        passed_on: requests that the next upstream of a route got.
-        misplaced: writes that a host refused because another cluster owns the app.
-        limited: requests over the rate limit, by kind of window.
-        limit_alone: rate limit decisions without the shared store.
-        limit_callers, sockets_exhausted, store_away: gauges of the present state.
+        requests: finished requests by the first digit of the status, 0 without a response.
+        refused: those requests that ended with an error response from the gateway itself.
+        links_opened, links_accepted: connections to and from other clusters' gateways.
     """
 
-    __slots__ = NAMES
-
-    def __init__(self) -> None:
-        self.requests = [0] * 6
-        self.refused = [0] * 6
-        self.duration = Histogram()
-        self.own_errors = dict.fromkeys(Reason, 0)
-        self.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
-        self.capacity_rejected = dict.fromkeys(CapacityLimit, 0)
-        self.in_flight = 0
-        self.received = 0
-        self.sent = 0
-        self.attempts_failed = 0
-        self.downstream_aborts = 0
-        self.connections = 0
-        self.connections_total = 0
-        self.connections_refused = 0
-        self.handshakes = 0
-        self.handshakes_failed = dict.fromkeys(HandshakeFault, 0)
-        self.floods = 0
-        self.upgrades = 0
-        self.relays = 0
-        self.tunnels = 0
-        self.tunnel_ends = dict.fromkeys(TunnelEnd, 0)
-        self.openings_refused = dict.fromkeys(OpeningFault, 0)
-        self.upstream_connections = 0
-        self.upstream_connections_total = 0
-        self.upstream_failures = 0
-        self.links_opened = 0
-        self.link_failures = dict.fromkeys(Proof, 0)
-        self.links_accepted = 0
-        self.links_refused = dict.fromkeys(TokenFault, 0)
-        self.marks = 0
-        self.marks_refused = dict.fromkeys(TokenFault, 0)
-        self.forwards = dict.fromkeys(TokenKind, 0)
-        self.forwards_received = dict.fromkeys(TokenKind, 0)
-        self.epochs_differed = 0
-        self.failovers = 0
-        self.retries = 0
-        self.peers_set_aside = 0
-        self.misplaced = 0
-        self.passed_on = 0
-        self.model_fallbacks = dict.fromkeys(FallbackCause, 0)
-        self.model_cooldowns = 0
-        self.limited = {"app": 0, "unknown": 0, "gateway": 0, "metered": 0}
-        self.limit_alone = 0
-        self.limit_callers = 0
-        self.limit_squeezed = 0
-        self.meter_unavailable = 0
-        self.store_checks = 0
-        self.store_trips = 0
-        self.store_faults = dict.fromkeys(StoreFault, 0)
-        self.sockets_exhausted = 0
-        self.store_away = 0
-
-
-HELD = frozenset(
-    (
-        "connections",
-        "in_flight",
-        "relays",
-        "tunnels",
-        "upstream_connections",
-        "limit_callers",
-        "sockets_exhausted",
-        "store_away",
+    requests: list[int] = field(default_factory=([0] * 6).copy)
+    refused: list[int] = field(default_factory=([0] * 6).copy)
+    duration: Histogram = field(default_factory=Histogram)
+    links_opened: int = 0
+    links_accepted: int = 0
+    own_errors: dict[Reason, int] = _labeled(
+        "reason", Reason, "Error responses of the gateway itself."
     )
-)
-"""Gauges, which end with their process."""
+    capacity_delayed: dict[CapacityLimit, int] = _labeled(
+        "limit", CapacityLimit, "Requests that had to wait because of a capacity limit."
+    )
+    capacity_rejected: dict[CapacityLimit, int] = _labeled(
+        "limit", CapacityLimit, "Requests and connections rejected by a capacity limit."
+    )
+    in_flight: int = _gauge("Requests in progress.")
+    received: int = _counter("Bytes of request bodies.")
+    sent: int = _counter("Bytes of response bodies.")
+    attempts_failed: int = _counter("Failed attempts to connect to a host.")
+    downstream_aborts: int = _counter("Requests whose client disconnected.")
+    connections: int = _gauge("Open client connections.")
+    connections_total: int = _counter("Client connections.")
+    connections_refused: int = _counter("Client connections above a limit.")
+    handshakes: int = _counter("TLS handshakes of clients and peers.")
+    handshakes_failed: dict[HandshakeFault, int] = _labeled(
+        "reason", HandshakeFault, "Failed TLS handshakes of clients and peers."
+    )
+    floods: int = _counter("HTTP/2 connections closed because of a flood.")
+    upgrades: int = _counter("Upgrades to WebSocket.")
+    relays: int = _gauge("Upgraded connections.")
+    tunnels: int = _gauge("Connections that hosts have opened.")
+    tunnel_ends: dict[TunnelEnd, int] = _labeled("reason", TunnelEnd, "Ended tunnels.")
+    openings_refused: dict[OpeningFault, int] = _labeled(
+        "reason", OpeningFault, "Refused attempts of hosts to open a tunnel."
+    )
+    upstream_connections: int = _gauge("Open connections to hosts.")
+    upstream_connections_total: int = _counter("Connections to hosts.")
+    upstream_failures: int = _counter("Connections to hosts that failed.")
+    link_failures: dict[Proof, int] = _labeled(
+        "reason", Proof, "Failed handshakes with peers' gateways."
+    )
+    links_refused: dict[TokenFault, int] = _labeled(
+        "reason", TokenFault, "Refused handshakes of peers' gateways."
+    )
+    marks: int = _counter("Valid forward tokens.")
+    marks_refused: dict[TokenFault, int] = _labeled("reason", TokenFault, "Refused forward tokens.")
+    forwards: dict[TokenKind, int] = _labeled("kind", TokenKind, "Requests forwarded to peers.")
+    forwards_received: dict[TokenKind, int] = _labeled(
+        "kind", TokenKind, "Requests that peers forwarded to this gateway."
+    )
+    epochs_differed: int = _counter(
+        "Forwarded requests between gateways with different directories."
+    )
+    failovers: int = _counter("Responses from another cluster than the intended one.")
+    retries: int = _counter("Requests that were sent again.")
+    peers_set_aside: int = _counter("How often the circuit breaker of a peer opened.")
+    misplaced: int = _counter("Writes that a host refused because another cluster owns the app.")
+    passed_on: int = _counter(
+        "Requests that the next upstream of a route got, because the first had no host."
+    )
+    model_fallbacks: dict[FallbackCause, int] = _labeled(
+        "reason", FallbackCause, "Calls that moved from one model server to another."
+    )
+    model_cooldowns: int = _counter("How often a model server began a cooldown.")
+    limited: dict[str, int] = _labeled(
+        "window",
+        ("app", "unknown", "gateway", "metered"),
+        "Requests over the rate limit, by kind of window.",
+    )
+    limit_alone: int = _counter("Rate limit decisions without the shared store.")
+    limit_callers: int = _gauge("Callers with a window of their own.")
+    limit_squeezed: int = _counter("Callers that shared a window because of rates.callers.")
+    meter_unavailable: int = _counter("Metered calls refused with 503 without the shared store.")
+    store_checks: int = _counter("Windows checked in the store.")
+    store_trips: int = _counter("Round trips to the store.")
+    store_faults: dict[StoreFault, int] = _labeled(
+        "reason", StoreFault, "Failures of the store of the rate limits."
+    )
+    sockets_exhausted: int = _gauge("Processes that recently had no free port or file descriptor.")
+    store_away: int = _gauge("Processes without connection to the store of the rate limits.")
+
+
+_FIELDS: Final = {one.name: one for one in fields(Counters)}
 
 
 def exported(counters: Counters) -> dict[str, Any]:
-    """Return the counters by name, as another process can get them."""
-    return {name: getattr(counters, name) for name in NAMES}
+    """Return the counters by name, for sending to another process."""
+    return {name: getattr(counters, name) for name in _FIELDS}
 
 
 def add(total: Counters, part: Mapping[str, Any], *, ended: bool = False) -> None:
     """Add exported counters to `total`. For a process that has `ended`, skip its gauges."""
     for name, value in part.items():
-        if not ended or name not in HELD:
+        if not ended or _FIELDS[name].metadata.get("kind") != "gauge":
             setattr(total, name, _sum(getattr(total, name), value))
 
 

@@ -1,7 +1,7 @@
 """Prometheus text exposition from plain numbers (contract 11.3).
 
 Counters are plain integers, read at each scrape. Label values come from fixed sets, never from
-clients. `smartgw/control/health/status.py` has the names.
+clients.
 """
 
 import math

@@ -1,7 +1,7 @@
 """The sections of a gateway's status, and its metrics (contract 11.3)."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.telemetry.counters import Counters
@@ -110,20 +110,9 @@ def families(facts: Facts) -> Iterable[Family]:
         "histogram",
         {(): counters.duration},
     )
-    for name, text in _COUNTERS.items():
-        yield counter(f"smartgw_{name}_total", text, getattr(counters, name))
-    yield counter("smartgw_connections_total", "Client connections.", counters.connections_total)
-    yield counter(
-        "smartgw_upstream_connections_total",
-        "Connections to hosts.",
-        counters.upstream_connections_total,
-    )
-    for name, (label, text) in _LABELLED.items():
-        # The reasons of links have one for those that did not fail.
-        counts = {str(key): n for key, n in getattr(counters, name).items() if key != "ok"}
-        yield by_label(f"smartgw_{name}_total", text, label, counts)
-    for name, text in _GAUGES.items():
-        yield gauge(f"smartgw_{name}", text, getattr(counters, name))
+    for field in fields(Counters):
+        if field.metadata:
+            yield _declared(field.name, field.metadata, getattr(counters, field.name))
     yield by_label(
         "smartgw_links_total",
         "Connections between gateways, by the side that opened them.",
@@ -159,6 +148,18 @@ def families(facts: Facts) -> Iterable[Family]:
         yield from _worker_families(facts.workers)
 
 
+def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
+    """Return the metric of a field of `Counters`."""
+    if spec["kind"] == "gauge":
+        return gauge(f"smartgw_{name}", spec["help"], value)
+    name = f"smartgw_{name.removesuffix('_total')}_total"
+    if "label" not in spec:
+        return counter(name, spec["help"], value)
+    # The reasons for failed peer handshakes include "ok".
+    counts = {str(key): count for key, count in value.items() if key != "ok"}
+    return by_label(name, spec["help"], spec["label"], counts)
+
+
 def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
     """Yield the metrics of each worker slot. Slots have fixed numbers, processes do not."""
     yield gauge("smartgw_workers", "Workers that serve.", sum(w.serving.is_set() for w in workers))
@@ -181,59 +182,6 @@ def _worker_families(workers: Sequence["WorkerSlot"]) -> Iterable[Family]:
         values={str(worker.number): worker.memory for worker in workers},
         kind="gauge",
     )
-
-
-_COUNTERS = {
-    "floods": "HTTP/2 connections closed because of a flood.",
-    "handshakes": "TLS handshakes of clients and peers.",
-    "received": "Bytes of request bodies.",
-    "sent": "Bytes of response bodies.",
-    "connections_refused": "Client connections above a limit.",
-    "attempts_failed": "Failed attempts to connect to a host.",
-    "limit_alone": "Rate limit decisions without the shared store.",
-    "limit_squeezed": "Callers that shared a window because of rates.callers.",
-    "meter_unavailable": "Metered calls refused with 503 without the shared store.",
-    "store_checks": "Windows checked in the store.",
-    "store_trips": "Round trips to the store.",
-    "downstream_aborts": "Requests whose client disconnected.",
-    "upgrades": "Upgrades to WebSocket.",
-    "upstream_failures": "Connections to hosts that failed.",
-    "failovers": "Responses from another cluster than the intended one.",
-    "retries": "Requests that were sent again.",
-    "peers_set_aside": "How often the circuit breaker of a peer opened.",
-    "epochs_differed": "Forwarded requests between gateways with different directories.",
-    "misplaced": "Writes that a host refused because another cluster owns the app.",
-    "passed_on": "Requests that the next upstream of a route got, because the first had no host.",
-    "model_cooldowns": "How often a model server began a cooldown.",
-    "marks": "Valid forward tokens.",
-}
-# The name of the label, and what is counted.
-_LABELLED = {
-    "own_errors": ("reason", "Error responses of the gateway itself."),
-    "capacity_delayed": ("limit", "Requests that had to wait because of a capacity limit."),
-    "capacity_rejected": ("limit", "Requests and connections rejected by a capacity limit."),
-    "model_fallbacks": ("reason", "Calls that moved from one model server to another."),
-    "limited": ("window", "Requests over the rate limit, by kind of window."),
-    "store_faults": ("reason", "Failures of the store of the rate limits."),
-    "handshakes_failed": ("reason", "Failed TLS handshakes of clients and peers."),
-    "link_failures": ("reason", "Failed handshakes with peers' gateways."),
-    "links_refused": ("reason", "Refused handshakes of peers' gateways."),
-    "forwards": ("kind", "Requests forwarded to peers."),
-    "forwards_received": ("kind", "Requests that peers forwarded to this gateway."),
-    "openings_refused": ("reason", "Refused attempts of hosts to open a tunnel."),
-    "tunnel_ends": ("reason", "Ended tunnels."),
-    "marks_refused": ("reason", "Refused forward tokens."),
-}
-_GAUGES = {
-    "limit_callers": "Callers with a window of their own.",
-    "store_away": "Processes without connection to the store of the rate limits.",
-    "sockets_exhausted": "Processes that recently had no free port or file descriptor.",
-    "connections": "Open client connections.",
-    "in_flight": "Requests in progress.",
-    "relays": "Upgraded connections.",
-    "tunnels": "Connections that hosts have opened.",
-    "upstream_connections": "Open connections to hosts.",
-}
 
 
 _APP_BOUNDS: Final = tuple(4**step / 1000 for step in range(8))

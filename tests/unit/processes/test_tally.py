@@ -1,9 +1,10 @@
 """Counters of several processes as one."""
 
+import inspect
 import pickle
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.counters import NAMES, Counters, add, exported
+from smartgw.base.telemetry.counters import Counters, add, exported
 
 
 def counted(requests: int) -> Counters:
@@ -39,4 +40,4 @@ def test_what_a_dead_worker_had_counted_stays() -> None:
 
 def test_every_counter_travels() -> None:
     """11.3: a counter that is added to the data path is summed without being listed here."""
-    assert set(exported(Counters())) == set(NAMES)
+    assert set(exported(Counters())) == set(inspect.get_annotations(Counters))
