@@ -34,7 +34,7 @@ from smartgw.control.api.responses import ApiError, Handler, answer_errors, json
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.control.api.wait import Waits
 from smartgw.control.gateway_view import GatewayView
-from smartgw.control.health.api import HEALTHZ, DiscoveryApi, Observed, ProblemsApi, healthz
+from smartgw.control.health.api import HEALTHZ, Observed, ProblemsApi, healthz
 from smartgw.control.health.installation_api import InstallationApi
 from smartgw.features.apps.api.apps import Control
 from smartgw.features.apps.api.explain import Explain
@@ -50,6 +50,7 @@ from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.domains.api import Domains
 from smartgw.features.hosts.api.drain import DrainApi
+from smartgw.features.hosts.api.hosts import HostsApi
 from smartgw.features.keys.api import KeysApi
 from smartgw.features.metering.api import UsageApi
 from smartgw.features.probes.api import ProbesApi
@@ -98,13 +99,13 @@ class Api:
         self.relay = Relay(gateway)
         self._problems = ProblemsApi(gateway, self.relay)
         observed = Observed(gateway, self.relay, self._families)
-        discovery = DiscoveryApi(gateway)
+        hosts = HostsApi(gateway, self.relay)
         clusters = ClustersApi(gateway)
         domains = Domains(gateway, audit, self._metering if sessions_claim else None)
         bundles = BundlesApi(gateway)
         self._open: tuple[Bound, ...] = (
             (HEALTHZ, healthz),
-            *discovery.bounds,
+            *hosts.public,
             *clusters.bounds,
             *Resolve(lambda: gateway.dns, self._metering).bounds,
             *domains.for_sessions,
@@ -139,6 +140,7 @@ class Api:
             *domains.bounds,
             *CertificateControl(lambda: gateway.certificates, audit).bounds,
             *zones.bounds,
+            *hosts.bounds,
             *observed.control,
             *InstallationApi(gateway, self.relay, observed.status).bounds,
             *DrainApi(gateway, self.relay, audit).bounds,

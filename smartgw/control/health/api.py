@@ -1,16 +1,13 @@
-"""The API's operations on status, problems and hosts (contract 11.3, 10.1, 17)."""
+"""The API's operations on health, status, metrics and problems (contract 11.3, 10.1, 17)."""
 
 import asyncio
 import heapq
-import json
 import resource
 import time
-from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from itertools import chain
-from operator import itemgetter
 from typing import Any
 
 from aiohttp import web
@@ -21,18 +18,14 @@ from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.gen_ai import gen_ai_families
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.traffic_counts import median_ms
-from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
-from smartgw.control.api.responses import ApiError, json_body, rfc3339
+from smartgw.control.api.responses import rfc3339
 from smartgw.control.gateway_view import GatewayView
+from smartgw.control.health import models
 from smartgw.control.health.heartbeat import SharedProblem
 from smartgw.control.health.status import app_families, call_families
 from smartgw.control.health.traffic import STEP
-from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
-from smartgw.features.tunnels.dialled import TunnelledHosts
-from smartgw.state.desired import Desired
-from smartgw_hosts.registry.records import HostRecord
 
 MAX_APPS_IN_STATUS = 1000
 # After this many hosts a walk over all of them lets traffic have its turn.
@@ -85,27 +78,6 @@ APP_METRICS = Operation(
     (ResponseSpec(200, "The metrics."),),
     media_type="text/plain",
 )
-HOSTS = Operation(
-    "list_hosts",
-    "GET",
-    "/api/v3/hosts",
-    "Hosts in full",
-    "Every host that this gateway knows, with its state, the reason and since when.",
-    "hosts",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of hosts, by id.", HostFulls),),
-    query=models.Page,
-)
-HOST = Operation(
-    "read_host",
-    "GET",
-    "/api/v3/hosts/{host_id}",
-    "One host in full",
-    "A host that this gateway knows.",
-    "hosts",
-    Access.SERVICE,
-    (ResponseSpec(200, "The host.", HostFull),),
-)
 STATUS = Operation(
     "status",
     "GET",
@@ -134,11 +106,7 @@ class Observed:
             (METRICS, self._metrics),
             (APP_METRICS, self._app_metrics),
         )
-        self.control: tuple[Bound, ...] = (
-            relay.bind(HOSTS, self._hosts),
-            relay.bind(HOST, self._host),
-            relay.bind(STATUS, self._status),
-        )
+        self.control: tuple[Bound, ...] = (relay.bind(STATUS, self._status),)
 
     async def _readyz(self, call: Call) -> Reply:
         readiness = self._gateway.readiness()
@@ -166,29 +134,6 @@ class Observed:
         return web.Response(
             body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
         )
-
-    async def _hosts(self, call: ReadCall) -> Reply:
-        page: models.Page = call.query
-        later = (host for host in self._gateway.hosts() if host.host_id > page.cursor)
-        found = heapq.nsmallest(page.limit + 1, later, key=lambda host: host.host_id)
-        more = len(found) > page.limit
-        found = found[: page.limit]
-        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
-        offset, desired = time.time() - now, desired_of(self._gateway)
-        return Reply(
-            {
-                "hosts": [host_json(host, now, offset, dialled, desired) for host in found],
-                "next_cursor": found[-1].host_id if more else None,
-            }
-        )
-
-    async def _host(self, call: ReadCall) -> Reply:
-        host = self._gateway.host(call.path["host_id"])
-        if host is None:
-            raise unknown_host(call.path["host_id"])
-        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
-        desired = desired_of(self._gateway)
-        return Reply(host_json(host, now, time.time() - now, dialled, desired))
 
     async def _status(self, call: ReadCall) -> Reply:
         return Reply(await self.status())
@@ -245,146 +190,6 @@ class Observed:
 async def healthz(call: Call) -> Reply:
     """Respond that the process is running."""
     return Reply({"status": "alive"})
-
-
-def unknown_host(host_id: str) -> ApiError:
-    """Return the error for an unknown host."""
-    return ApiError(404, "unknown_host", f"no host {host_id} is known", parameter="host_id")
-
-
-def desired_of(gateway: GatewayView) -> Desired | None:
-    """Return the shared state, or None without a store."""
-    durable = gateway.durable
-    return None if durable is None else durable.desired
-
-
-def host_json(
-    host: HostRecord,
-    now: float,
-    offset: float,
-    dialled: TunnelledHosts | None = None,
-    desired: Desired | None = None,
-) -> dict[str, Any]:
-    """Return a host as JSON.
-
-    Args:
-        offset: converts monotonic times to Unix seconds.
-        dialled: the hosts that have tunnels.
-        desired: the shared state, which knows the apps that are not for everybody.
-    """
-    tunnels = {} if dialled is None else dialled.tunnels(host.host_id)
-    verified = None if host.verified_at is None else rfc3339(host.verified_at + offset)
-    return {
-        "host_id": host.host_id,
-        "state": str(host.state),
-        "reason": host.reason,
-        "detail": host.detail,
-        "since": rfc3339(host.since + offset),
-        "since_seconds": round(now - host.since, 3),
-        "verified_at": verified,
-        "address": host.address,
-        "pending_address": host.pending_address,
-        "pending_reason": host.pending_reason,
-        "apps": list(host.apps),
-        "refused_apps": [
-            {"app_id": app_id, "reason": reason} for app_id, reason in host.refused_apps
-        ],
-        "open_port": [] if tunnels or desired is None else _closed(host.apps, desired),
-        "key": host.key.text,
-        "weight": host.weight,
-        "region": host.region,
-        "version": host.version,
-        "http2": host.http2,
-        "boot": host.boot,
-        "tunnels": [
-            {
-                "place": place,
-                "since": rfc3339(tunnel.since + offset),
-                "seconds": round(now - tunnel.since, 3),
-                "round_trip": round(tunnel.round_trip, 4) or None,
-            }
-            for (place, _), tunnel in tunnels.items()
-        ],
-        "last_tunnel_end": (dialled and dialled.last_end(host.host_id)) or None,
-    }
-
-
-def _closed(apps: Sequence[str], desired: Desired) -> list[str]:
-    """Return the apps that are not for everybody, but for whoever reaches the host's port."""
-    return [app_id for app_id in apps if desired.is_closed(app_id)]
-
-
-KEPT_SECONDS = 1.0
-"""Maximum age of a cached list of hosts."""
-
-HOSTS_IN_BRIEF = Operation(
-    "discover_hosts",
-    "GET",
-    "/api/v3/discovery/hosts",
-    "Hosts in brief",
-    "The hosts of this cluster that were verified, up to a second old.",
-    "discovery",
-    Access.OPEN,
-    (ResponseSpec(200, "A page of hosts, by id.", HostBriefs),),
-    query=models.Page,
-)
-
-
-class DiscoveryApi:
-    """Lists the verified hosts. The operation is in `bounds`.
-
-    Other hosts are omitted, because anyone on the bus could announce them.
-    """
-
-    def __init__(self, gateway: GatewayView) -> None:
-        self._gateway = gateway
-        self._made_at = float("-inf")
-        self._made = asyncio.Lock()
-        self._hosts: list[tuple[str, str]] = []
-        self.bounds: tuple[Bound, ...] = ((HOSTS_IN_BRIEF, self._page),)
-
-    async def _page(self, call: Call) -> web.Response:
-        asked: models.Page = call.query
-        async with self._made:
-            if time.monotonic() - self._made_at >= KEPT_SECONDS:
-                self._hosts = await self._make()
-                self._made_at = time.monotonic()
-        hosts = self._hosts
-        start = bisect_right(hosts, asked.cursor, key=itemgetter(0))
-        page = hosts[start : start + asked.limit]
-        following = json.dumps(page[-1][0] if start + asked.limit < len(hosts) else None)
-        found = ",".join(text for _, text in page)
-        return json_body(f'{{"hosts":[{found}],"next_cursor":{following}}}\n')
-
-    async def _make(self) -> list[tuple[str, str]]:
-        """Format all hosts in steps, so that requests are served meanwhile."""
-        known = self._gateway.hosts()
-        runs: list[list[tuple[str, str]]] = []
-        for start in range(0, len(known), HOSTS_AT_ONCE):
-            runs.append(
-                sorted(
-                    (
-                        host.host_id,
-                        json.dumps(
-                            {
-                                "host_id": host.host_id,
-                                "state": str(host.state),
-                                "region": host.region,
-                            },
-                            separators=(",", ":"),
-                        ),
-                    )
-                    for host in known[start : start + HOSTS_AT_ONCE]
-                    if host.verified_at is not None
-                )
-            )
-            await asyncio.sleep(0)
-        made: list[tuple[str, str]] = []
-        for entry in heapq.merge(*runs):
-            made.append(entry)
-            if len(made) % HOSTS_AT_ONCE == 0:
-                await asyncio.sleep(0)
-        return made
 
 
 PROBLEMS = Operation(

@@ -16,9 +16,10 @@ from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import Metering, ServiceRates
+from smartgw.control.api.relay import Relay
 from smartgw.control.gateway_view import GatewayView
-from smartgw.control.health import api as observed
-from smartgw.control.health.api import DiscoveryApi
+from smartgw.features.hosts.api import hosts as hosts_api
+from smartgw.features.hosts.api.hosts import HostsApi
 from tests.support.api.fakes import memory_meter
 from tests.support.api.server import serving
 
@@ -61,13 +62,14 @@ class Api:
 @pytest.fixture
 async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     api = Api()
-    monkeypatch.setattr(observed, "time", SimpleNamespace(monotonic=lambda: api.now))
-    discovery = DiscoveryApi(cast("GatewayView", api.gateway))
+    monkeypatch.setattr(hosts_api, "time", SimpleNamespace(monotonic=lambda: api.now))
+    gateway = cast("GatewayView", api.gateway)
+    discovery = HostsApi(gateway, Relay(gateway))
     services = ServiceRates(RatesConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)
     metering = Metering(memory_meter, RatesConfig, services)
     async with (
-        serving(application(discovery.bounds, guard, metering)) as api.address,
+        serving(application(discovery.public, guard, metering)) as api.address,
         ClientSession() as api.session,
     ):
         yield api

@@ -11,7 +11,7 @@ from smartgw.control.api.relay import Relay
 from smartgw.control.api.resources import clash, not_stored
 from smartgw.control.api.responses import ApiError
 from smartgw.control.gateway_view import GatewayView
-from smartgw.control.health.api import HOST, unknown_host
+from smartgw.features.hosts.api.hosts import HOST, unknown_host
 from smartgw.features.hosts.drain_records import MAX_DRAINS, HostDrain
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 

@@ -92,7 +92,7 @@ def _until(lines: Iterable[bytes], args: argparse.Namespace) -> "Iterator[Record
 
 def _show(player: "Player", last: "RecordedInput", host_id: str | None, *, as_json: bool) -> int:
     from smartgw.control.api.responses import rfc3339
-    from smartgw.control.health.api import host_json
+    from smartgw.features.hosts.api.hosts import host_json
 
     offset = last.wall - last.now
     hosts = [
