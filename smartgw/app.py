@@ -51,13 +51,16 @@ from smartgw.control.workers.pool import WorkerPool
 from smartgw.control.workers.reload import Reloads, merge
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.features.clusters.feature import ClustersFeature
 from smartgw.features.dashboard.feature import DashboardFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
+from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.hosts.cache import DiscoveryState, lag_families, lagging
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
@@ -74,6 +77,7 @@ from smartgw.features.tenants.checks import tenant_checks
 from smartgw.features.tenants.feature import TenantsFeature
 from smartgw.features.tunnels.feature import TunnelsFeature
 from smartgw.features.tunnels.service import HostTunnels
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.proxy.explain import Question
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.worker.data_plane import LocalDataPlane, own_endpoints
@@ -183,7 +187,10 @@ class SmartGateway:
         )
         self.acceptance = Acceptance(self, self._decided, self._audit.event)
         self._api = Api(
-            self, self._credentials, self._audit, sessions_claim=settings.domains.sessions
+            self,
+            self._credentials,
+            self._audit,
+            sessions_claim=settings.section(DomainsConfig).sessions,
         )
         self._api_listeners = ApiListeners(
             self._api,
@@ -235,7 +242,8 @@ class SmartGateway:
             taking = None if path is None else await handover.ask(path)
             try:
                 handed = () if taking is None else taking.listeners
-                return acquire(self.settings, self._activated, handed), taking
+                dns = self.settings.section(DnsConfig).listen
+                return acquire(self.settings, self._activated, handed, dns_addresses=dns), taking
             except OSError as error:
                 if taking is not None:
                     taking.close()
@@ -349,7 +357,7 @@ class SmartGateway:
             )
         self._dns = Nameserver(settings, listeners.dns, self.durable, identity)
         self._dns.zones.start()
-        if settings.listen.https and settings.certs.authorities:
+        if settings.listen.https and settings.section(CertsConfig).authorities:
             self._certificates = self._order_certificates(settings)
         report = partial(self._nats.connection, "reports", self._local_plane.write_out)
         self._watch = ProblemWatch(
@@ -451,8 +459,7 @@ class SmartGateway:
         Raises:
             EnrolmentError: the enrolment file is invalid, and nothing has changed.
         """
-        values, kept = merge(self.settings.model_dump(), wanted.model_dump())
-        settings = Settings.model_validate(values)
+        settings, kept = merge(self.settings, wanted)
         if self._trust is not None:
             self._trust.follow(settings.trust.file)
         if isinstance(self._shared, SharedState):
@@ -477,7 +484,7 @@ class SmartGateway:
     async def _follow_authorities(self, settings: Settings) -> None:
         """Apply the settings for ordering certificates. Present certificates stay in use."""
         before, shared = self._certificates, self._shared
-        named = settings.listen.https and settings.certs.authorities
+        named = settings.listen.https and settings.section(CertsConfig).authorities
         if before is not None and named:
             before.orders.configure()
         elif before is not None:
@@ -895,7 +902,10 @@ class SmartGateway:
             return []
         pool = self._worker_pool
         ids = [self._place_id] if pool is None else pool.places
-        return [TunnelPlace(place_id, self.settings.tunnels.url or "") for place_id in ids]
+        return [
+            TunnelPlace(place_id, self.settings.section(TunnelsConfig).url or "")
+            for place_id in ids
+        ]
 
     @property
     def siblings(self) -> Sequence[GatewayReport]:

@@ -42,13 +42,14 @@ ARGUMENTS = (
 
 
 def run(args: argparse.Namespace) -> int:
-    from smartgw.base.settings.load import ConfigError, load
+    from smartgw.base.settings.load import ConfigError
+    from smartgw.commands.config import load_config
 
     problems: tuple[ConfigProblem, ...] = ()
     summary: list[str] = []
     settings = None
     try:
-        settings = load(args.config, os.environ, thorough=True)
+        settings = load_config(args.config, os.environ, thorough=True)
     except ConfigError as error:
         problems = error.problems
     else:
@@ -159,6 +160,8 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
 def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     from smartgw.base.settings.core import ANY_ADDRESS
     from smartgw.base.settings.values import split_host_port
+    from smartgw.features.certificates.settings import CertsConfig
+    from smartgw.features.dns.settings import DnsConfig
 
     yield f"ok: gateway {settings.gateway} of cluster {settings.cluster}"
     yield from _beside("apps", [f"<label>.{domain}" for domain in settings.base_domains])
@@ -171,7 +174,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         *(f"edge {address}" for address in listen.edge),
         *(f"trusted {address}" for address in listen.trusted),
         *([f"links {listen.links}"] if listen.links else []),
-        *(f"dns {address}" for address in settings.dns.listen),
+        *(f"dns {address}" for address in settings.section(DnsConfig).listen),
         f"internal {listen.internal}",
     ]
     yield from _beside("listens", listeners)
@@ -182,10 +185,12 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     yield from _beside("bus", settings.bus.servers)
     if settings.store.servers:
         yield from _beside("store", map(_without_credentials, settings.store.servers))
-    if settings.certs.authorities:
-        yield from _beside("acme", settings.certs.authorities)
-    if settings.certs.files:
-        yield from _beside("certs", [files.certificate for files in settings.certs.files])
+    if settings.section(CertsConfig).authorities:
+        yield from _beside("acme", settings.section(CertsConfig).authorities)
+    if settings.section(CertsConfig).files:
+        yield from _beside(
+            "certs", [files.certificate for files in settings.section(CertsConfig).files]
+        )
     yield from _beside("hosts in", settings.host_networks)
     if settings.trust.mode == "first-use":
         yield "  trust      FIRST USE: whoever is on the bus can take an app's traffic"

@@ -9,12 +9,17 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import complain
 from smartgw.cli.parser import Action, Argument, Parser
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from smartgw.base.settings.core import Settings
 
 # Each command's module, and the extras of the distribution that it needs beyond a plain install.
 COMMANDS = {
@@ -135,7 +140,7 @@ def make_parser(wanted: Collection[str]) -> Parser:
         if name in wanted:
             module = _load(name)
             command = _add(commands, name, Action(module.HELP, module.EXAMPLES, module.ARGUMENTS))
-            command.set_defaults(usage_error=command.error)
+            command.set_defaults(usage_error=command.error, load_config=_load_config)
             if listed := getattr(module, "ACTIONS", None):
                 actions = command.add_subparsers(dest="action", metavar="ACTION")
                 added = {action: _add(actions, action, each) for action, each in listed.items()}
@@ -156,6 +161,13 @@ def _add(parsers: Any, name: str, action: Action) -> Parser:
     for flags, settings in action.arguments:
         parser.add_argument(*flags, **settings)
     return parser
+
+
+def _load_config(path: "Path | None") -> "Settings":
+    """Load a gateway's settings for a feature's command, which cannot import other features."""
+    from smartgw.commands.config import load_config
+
+    return load_config(path, os.environ)
 
 
 def _load(name: str) -> Command:

@@ -58,7 +58,8 @@ def run(args: argparse.Namespace) -> int:
     import uvloop
 
     from smartgw.base.os.listeners import activated
-    from smartgw.base.settings.load import ConfigError, load
+    from smartgw.base.settings.load import ConfigError
+    from smartgw.commands.config import load_config
     from smartgw_hosts.protocol.enrolment import EnrolmentError
 
     env = dict(os.environ)
@@ -66,7 +67,7 @@ def run(args: argparse.Namespace) -> int:
         env["SMARTGW_PROCESSES__WORKERS"] = args.workers
 
     def read() -> "Settings":
-        return load(args.config, env)
+        return load_config(args.config, env)
 
     try:
         settings = read()

@@ -1,6 +1,6 @@
 """Write docs/configuration.md: `python -m smartgw.commands.settings_doc > docs/configuration.md`.
 
-The descriptions come from `smartgw.base.settings.core`.
+The descriptions come from the fields of the settings models.
 """
 
 import json
@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from smartgw.base.settings.core import Settings
+from smartgw.commands.config import settings_model
 
 INTRODUCTION = """\
 # Configuration
@@ -43,7 +43,7 @@ def page() -> str:
 def _sections() -> Iterator[str]:
     yield "## At the top of the file\n"
     tables: list[tuple[str, type[BaseModel]]] = []
-    for name, field in Settings.model_fields.items():
+    for name, field in settings_model().model_fields.items():
         kind = field.annotation
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             tables.append((name, kind))

@@ -108,8 +108,6 @@ class Filters:
             target=settings.limits.target_bytes,
         )
         self.catalogues.configure(settings)
-        if self.https is not None:
-            self.https.configure(settings)
 
     def serve_https(self, rules: HttpsRules) -> None:
         """Add the filters for TLS."""

@@ -7,7 +7,6 @@ from smartgw.base.errors import Reason
 from smartgw.transport.exchange import Exchange, FilterAction
 
 if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
     from smartgw_certs.pending import PendingOrder
 
 _ACME: Final = b"/.well-known/acme-challenge/"
@@ -20,18 +19,17 @@ class HttpsRules:
     `has_certificate` returns whether a hostname has a certificate that clients accept now.
     """
 
-    def __init__(self, settings: "Settings", has_certificate: Callable[[str], bool]) -> None:
+    def __init__(self, has_certificate: Callable[[str], bool]) -> None:
         self._has_certificate = has_certificate
         self._answers: dict[bytes, str] = {}
         self._ordering: frozenset[bytes] = frozenset()
-        self.configure(settings)
+        self._port = b""
+        self._redirect = False
 
-    def configure(self, settings: "Settings") -> None:
-        """Apply settings to new requests."""
-        certs = settings.certs
-        port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
+    def configure(self, *, redirect: bool, port: int) -> None:
+        """Set whether new plain HTTP requests are redirected to HTTPS, and to which port."""
         self._port = b"" if port == 443 else b":%d" % port
-        self._redirect = certs.redirect
+        self._redirect = redirect
 
     def expect(self, orders: "Iterable[PendingOrder]") -> None:
         """Set the pending ACME orders, whose challenges are answered here."""

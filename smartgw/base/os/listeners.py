@@ -91,7 +91,11 @@ def activated(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
 
 
 def acquire(
-    settings: Settings, activated: Sequence[ListeningSocket], handed: Sequence[ListeningSocket]
+    settings: Settings,
+    activated: Sequence[ListeningSocket],
+    handed: Sequence[ListeningSocket],
+    *,
+    dns_addresses: Sequence[str] = (),
 ) -> Listeners:
     """Return the sockets to listen on, and close those that are not needed.
 
@@ -119,7 +123,7 @@ def acquire(
             if not made[name]:
                 for address in addresses:
                     made[name].append(_take(spare, name, address))
-        for address in settings.dns.listen:
+        for address in dns_addresses:
             dns += _take_pair(spare, address)
     except OSError:
         for listeners in (*made.values(), dns):

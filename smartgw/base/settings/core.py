@@ -1,14 +1,24 @@
 """The settings of a gateway, with defaults and descriptions (contract 11.5).
 
-They contain paths of secrets, but no secrets, so they may be logged.
+These are the core sections; `compose` adds those of the features. Settings contain paths of
+secrets, but no secrets, so they may be logged.
 """
 
 import os
 import re
-from collections.abc import Callable
-from typing import Annotated, Any, Literal
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import AfterValidator, Field, ValidationInfo, field_validator
+from pydantic import (
+    AfterValidator,
+    ConfigDict,
+    Field,
+    ValidationInfo,
+    create_model,
+    field_validator,
+)
 
 from smartgw.base.hostnames import canonical_origin
 from smartgw.base.settings.access import AccessConfig
@@ -20,14 +30,18 @@ from smartgw.base.settings.state import IdentityConfig, StateConfig, TrustConfig
 from smartgw.base.settings.traces import TracesConfig
 from smartgw.base.settings.trusted_headers import FROM_PROXIES
 from smartgw.base.settings.values import (
+    RESTART,
     BusServer,
     Count,
     DnsName,
+    FeatureSection,
     FieldName,
     FilePath,
+    FileRule,
     HostPort,
     Id,
     KeysUrl,
+    NeedsRestart,
     Networks,
     Seconds,
     Section,
@@ -40,14 +54,10 @@ from smartgw.base.settings.values import (
     unique,
 )
 from smartgw.base.settings.vault import VaultConfig
-from smartgw.features.certificates.settings import CertsConfig
-from smartgw.features.dns.settings import DnsConfig
-from smartgw.features.domains.settings import DomainsConfig
-from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw_hosts.protocol.ids import check_app_id
 
 ANY_ADDRESS = {"0.0.0.0", "::"}
+FeatureSectionT = TypeVar("FeatureSectionT", bound=FeatureSection)
 Addresses = tuple[str, ...] | str | None
 
 
@@ -126,6 +136,19 @@ class ListenConfig(Section):
         return value
 
 
+def _check_nkey_seed(path: str, table: Mapping[str, Any]) -> None:
+    with suppress(OSError):
+        if re.fullmatch(rb"SU[A-Z2-7]{56}", Path(path).read_bytes()[:200].strip()):
+            return
+    refuse(
+        f"{shown(path)} does not hold the seed of a NATS user",
+        "write the one line that `nk -gen user` prints, beginning with SU",
+    )
+
+
+_NKEY_SEED_FILE = FileRule(mode=0o600, check=_check_nkey_seed)
+
+
 class BusConfig(Section):
     """The connection to NATS, on which hosts announce themselves."""
 
@@ -135,7 +158,7 @@ class BusConfig(Section):
         description="NATS servers, the nearest first. List every server of the NATS cluster, so "
         "that the gateway can switch to another one.",
     )
-    nkey_seed_file: FilePath | None = Field(
+    nkey_seed_file: Annotated[FilePath | None, _NKEY_SEED_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/bus.seed"],
         description="File with the NKey seed for the login at NATS, readable by its owner only. "
@@ -198,7 +221,7 @@ class DiscoveryConfig(Section):
         default=50_000,
         description="Maximum number of hosts. Each takes about 2 KiB.",
     )
-    record: FilePath | None = Field(
+    record: Annotated[FilePath | None, FileRule(may_be_missing="file")] = Field(
         default=None,
         examples=["/var/lib/smartgw/discovery.jsonl"],
         description="File that records all input of discovery, so that `smartgw replay` can show "
@@ -268,6 +291,20 @@ class UpstreamConfig(Section):
     )
 
 
+def _check_key_set(path: str, table: Mapping[str, Any]) -> None:
+    # Imported late: workers read settings too, and most verify no tokens.
+    from smartgw.base.jwks import MAX_JWKS_BYTES, KeysRefused, parse_keys
+
+    name = shown(str(Path(path)))
+    try:
+        with open(path, "rb") as file:
+            parse_keys(file.read(MAX_JWKS_BYTES + 1))
+    except KeysRefused as error:
+        refuse(f"{name} {error}", "write the path of a JWK set with Ed25519 public keys")
+    except OSError as error:
+        refuse(f"{name}: {error.strerror}", "make it readable for this user")
+
+
 class IssuerConfig(Section):
     """One issuer of tokens."""
 
@@ -280,7 +317,7 @@ class IssuerConfig(Section):
         description="The required `aud` of its tokens. Use a value of your own, so that tokens for"
         " other programs are not valid here.",
     )
-    jwks_file: FilePath | None = Field(
+    jwks_file: Annotated[FilePath | None, FileRule(check=_check_key_set)] = Field(
         default=None,
         examples=["/etc/smartgw/issuer.jwks.json"],
         description="File with its public keys, a JWK set. `smartgw token "
@@ -553,37 +590,20 @@ def _own_name() -> str:
     return name.lstrip("-_")[:64] or "gateway"
 
 
-_WITHOUT_BUCKET: dict[str, tuple[Callable[[Any], object], str, str, str | None]] = {
-    "trust": (
-        lambda trust: trust.mode == "enrolment" and trust.file is None,
-        "is missing, and without an enrolment file or state.bucket no host is trusted",
-        'write file = "/etc/smartgw/hosts.toml" under [trust]',
-        "file",
-    ),
-    "apps": (
-        lambda apps: apps == "registered",
-        'is "registered", and without state.bucket no app is',
-        'write bucket = "smartgw" under [state], or apps = "announced"',
-        None,
-    ),
-    "dns": (
-        lambda dns: dns.listen,
-        "is named, and without state.bucket there is no zone",
-        'write bucket = "smartgw" under [state], or remove dns.listen',
-        "listen",
-    ),
-}
-"""What is refused without `state.bucket`: when, why, the remedy, and the member that is wrong."""
-
-
 class Settings(Section):
-    """All settings of one gateway. `load` creates them, or `model_validate` in tests."""
+    """The settings of one gateway. Read a feature's table with `section`.
 
-    cluster: Id = Field(
+    `load` returns an instance of the subclass from `compose`, which has validated every table. A
+    worker creates this class from that instance's values, so it imports only the sections it reads.
+    """
+
+    model_config = ConfigDict(extra="allow", defer_build=True)
+
+    cluster: NeedsRestart[Id] = Field(
         examples=["eu-1"],
         description="Id of this cluster. It is a part of the bus subjects of its hosts.",
     )
-    gateway: Id = Field(
+    gateway: NeedsRestart[Id] = Field(
         default_factory=_own_name,
         examples=["gw-1"],
         description="Id of this gateway in Via, logs and challenges. By default it is made from "
@@ -615,41 +635,40 @@ class Settings(Section):
         description="Networks outside `host_networks` that the `urls` in rules of apps may lead "
         "to. By default all public addresses, with `https` only.",
     )
-    listen: ListenConfig = Field(default=ListenConfig(), description="Where the gateway listens.")
-    certs: CertsConfig = Field(
-        default=CertsConfig(), validate_default=True, description="Certificates for listen.https."
+    listen: NeedsRestart[ListenConfig] = Field(
+        default=ListenConfig(), description="Where the gateway listens."
     )
-    bus: BusConfig = Field(default=BusConfig(), description="How the gateway reaches NATS.")
-    state: StateConfig = Field(default=StateConfig(), description="What outlives a restart.")
+    bus: NeedsRestart[BusConfig] = Field(
+        default=BusConfig(), description="How the gateway reaches NATS."
+    )
+    state: NeedsRestart[StateConfig] = Field(
+        default=StateConfig(), description="What outlives a restart."
+    )
     trust: TrustConfig = Field(
         default=TrustConfig(), validate_default=True, description="Whose announcements count."
     )
-    apps: Literal["announced", "registered"] = Field(
+    apps: NeedsRestart[Literal["announced", "registered"]] = Field(
         default="announced",
         validate_default=True,
         description='"announced" serves every app that a trusted host announces. "registered" '
         "serves only apps that the platform registered, and needs `state.bucket`.",
     )
-    discovery: DiscoveryConfig = Field(
+    discovery: NeedsRestart[DiscoveryConfig] = Field(
         default=DiscoveryConfig(), description="When a host counts as alive."
     )
-    identity: IdentityConfig = Field(
+    identity: NeedsRestart[IdentityConfig] = Field(
         default=IdentityConfig(), validate_default=True, description="The cluster's own key."
     )
-    vault: VaultConfig = Field(
+    vault: NeedsRestart[VaultConfig] = Field(
         default=VaultConfig(),
         validate_default=True,
         description="What seals secrets in the shared state.",
     )
-    rollouts: RolloutsConfig = Field(default=RolloutsConfig(), description="Review of changes.")
     access: AccessConfig = Field(
         default=AccessConfig(), description="Apps that are not for everybody."
     )
     peers: PeersConfig = Field(default=PeersConfig(), description="The directory of clusters.")
     upstream: UpstreamConfig = Field(default=UpstreamConfig(), description="Connections to hosts.")
-    tunnels: TunnelsConfig = Field(
-        default=TunnelsConfig(), description="Hosts that dial the gateway."
-    )
     auth: AuthConfig = Field(default=AuthConfig(), description="Whose tokens count at the API.")
     page: PageConfig = Field(default=PageConfig(), description="The operators' page.")
     deadlines: DeadlinesConfig = Field(
@@ -661,15 +680,8 @@ class Settings(Section):
     rates: RatesConfig = Field(
         default=RatesConfig(), description="How many requests of one caller pass."
     )
-    store: StoreConfig = Field(
+    store: NeedsRestart[StoreConfig] = Field(
         default=StoreConfig(), description="Where several gateways count together."
-    )
-    dns: DnsConfig = Field(
-        default=DnsConfig(), validate_default=True, description="Where our zones are served."
-    )
-    domains: DomainsConfig = Field(
-        default=DomainsConfig(),
-        description="How the proofs of tenants' domains are looked at, and who may ask for them.",
     )
     proxy: ProxyConfig = Field(
         default=ProxyConfig(), description="What is believed and what is passed on."
@@ -678,63 +690,34 @@ class Settings(Section):
         default=PluginsConfig(), description="The operator's own plugins."
     )
     log: LogConfig = Field(default=LogConfig(), description="What is written.")
-    traces: TracesConfig = Field(default=TracesConfig(), description="Where traces are sent.")
+    traces: NeedsRestart[TracesConfig] = Field(
+        default=TracesConfig(), description="Where traces are sent."
+    )
     processes: ProcessesConfig = Field(
         default=ProcessesConfig(), description="Processes and their generations."
     )
 
-    @field_validator("certs")
-    @classmethod
-    def _something_to_show(cls, value: CertsConfig, info: ValidationInfo) -> CertsConfig:
-        listen = info.data.get("listen")
-        if listen and listen.https and not (value.files or value.authorities):
-            refuse(
-                "is missing, and without a certificate nobody can connect to listen.https",
-                "write [[certs.files]] with certificate and key, or authorities = "
-                '["letsencrypt"] under [certs], or remove listen.https',
-                "files",
-            )
-        return value
+    def section(self, kind: type[FeatureSectionT]) -> FeatureSectionT:
+        """Return a feature's table. In a worker, each call parses the table again."""
+        return kind.model_validate(getattr(self, kind.name, {}))
 
-    @field_validator("vault")
+    @field_validator("trust", "apps")
     @classmethod
-    def _keeps_ordered_keys(cls, value: VaultConfig, info: ValidationInfo) -> VaultConfig:
-        certs, state = info.data.get("certs"), info.data.get("state")
-        identity = info.data.get("identity")
-        if not certs or not certs.authorities or not state or not identity:
-            return value
-        if not state.bucket:
-            refuse(
-                "has no use without state.bucket, where certs.authorities needs both",
-                'write bucket = "smartgw" under [state], or remove certs.authorities',
-            )
-        if value.key_file is None and identity.seed_file is None:
-            refuse(
-                "is missing, and certs.authorities needs it to keep private keys",
-                "run `smartgw keygen --vault vault.seed` and name the file here",
-                "key_file",
-            )
-        return value
-
-    @field_validator(*_WITHOUT_BUCKET)
-    @classmethod
-    def _kept_somewhere(cls, value: Any, info: ValidationInfo) -> Any:
+    def _requires_bucket(cls, value: TrustConfig | str, info: ValidationInfo) -> TrustConfig | str:
         state = info.data.get("state")
-        needs_it, fault, remedy, member = _WITHOUT_BUCKET[str(info.field_name)]
-        if state and not state.bucket and needs_it(value):
-            refuse(fault, remedy, member)
-        return value
-
-    @field_validator("state", "dns")
-    @classmethod
-    def _traffic_only(cls, value: Any, info: ValidationInfo) -> Any:
-        state, certs = info.data.get("state", value), info.data.get("certs")
-        if isinstance(state, StateConfig) and state.sources:
-            if value is not state and value.listen:
-                refuse("is named, and a gateway apart has no zones", "remove it", "listen")
-            if certs and certs.authorities:
-                fault = "stands beside certs.authorities, and a gateway apart orders nothing"
-                refuse(fault, "give it certificates as [[certs.files]]", "from")
+        if not state or state.bucket:
+            return value
+        if isinstance(value, TrustConfig) and value.mode == "enrolment" and value.file is None:
+            refuse(
+                "is missing, and without an enrolment file or state.bucket no host is trusted",
+                'write file = "/etc/smartgw/hosts.toml" under [trust]',
+                "file",
+            )
+        if value == "registered":
+            refuse(
+                'is "registered", and without state.bucket no app is',
+                'write bucket = "smartgw" under [state], or apps = "announced"',
+            )
         return value
 
     @field_validator("identity")
@@ -773,3 +756,33 @@ class Settings(Section):
                         f'write another label: "api.{base}"',
                     )
         return value
+
+
+def compose(sections: Iterable[type[FeatureSection]]) -> type[Settings]:
+    """Return the model of the whole file: the core settings and the sections of the features."""
+    by_name = {section.name: section for section in sections}
+
+    def in_order(names: Iterable[str]) -> Iterable[str]:
+        for name in names:
+            yield name
+            yield from in_order(key for key, section in by_name.items() if section.after == name)
+
+    fields: dict[str, Any] = dict.fromkeys(in_order(Settings.model_fields), Any)
+    for name, section in by_name.items():
+        kind = Annotated[section, RESTART] if section.needs_restart else section
+        fields[name] = (kind, Field(default=section(), validate_default=True))
+    # Pydantic takes the order of fields from the last base class, and their types from the first.
+    layout = create_model("Layout", __config__=ConfigDict(defer_build=True), **fields)
+
+    def check(value: object, info: ValidationInfo) -> object:
+        name = str(info.field_name)
+        for section in by_name.values():
+            section.check(name, {**info.data, name: value})
+        return value
+
+    return create_model(
+        "Settings",
+        __base__=(Settings, layout),
+        __cls_kwargs__={"extra": "forbid"},
+        __validators__={"check_features": field_validator("*")(check)},
+    )

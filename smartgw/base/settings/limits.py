@@ -6,8 +6,10 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from smartgw.base.settings.values import (
+    SECRET_FILE,
     Count,
     FilePath,
+    NeedsRestart,
     Seconds,
     Section,
     refuse,
@@ -77,12 +79,12 @@ class RatesConfig(Section):
         default=10_000,
         description="DNS queries of one session at the API on one day (UTC).",
     )
-    window: Annotated[Seconds, Field(ge=1, le=3600)] = Field(
+    window: NeedsRestart[Annotated[Seconds, Field(ge=1, le=3600)]] = Field(
         default=60.0,
         description="Length of the sliding windows in seconds. A higher value tolerates bursts, "
         "but refused callers wait longer. The precision is 1/240 of it.",
     )
-    callers: Annotated[Count, Field(ge=1000)] = Field(
+    callers: NeedsRestart[Annotated[Count, Field(ge=1000)]] = Field(
         default=200_000,
         description="Number of callers of one tenant's apps with a separate window in each process."
         " All tenants together have at most twice as many. Each takes 300 bytes, at most 1.3 KiB. "
@@ -121,7 +123,7 @@ class StoreConfig(Section):
         examples=["smartgw"],
         description="User name for the store. With a password only, the default user.",
     )
-    password_file: FilePath | None = Field(
+    password_file: Annotated[FilePath | None, SECRET_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/store.password"],
         description="File with the password in its first line, readable by its owner only. Without"

@@ -10,19 +10,18 @@ import re
 import shlex
 import stat
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import ErrorDetails
+from pydantic_core import ErrorDetails, PydanticCustomError
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.values import REFUSED, shown, split_host_port
-from smartgw.features.dns.settings import tsig_secret
-from smartgw_hosts import keyfile
+from smartgw.base.settings.values import REFUSED, FileRule, refuse, shown, split_host_port
 
 __all__ = ["ConfigError", "ConfigProblem", "Settings", "load", "split_host_port"]
 
@@ -35,30 +34,6 @@ OTHER_VARIABLES = re.compile(
     r"SMARTGW_(CONFIG|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 MAX_FILE_BYTES = 1 << 20
-_TSIG_KEY = ("dns", "secondary", "key_file")
-_SECRETS = {
-    _TSIG_KEY: 0o600,
-    ("bus", "nkey_seed_file"): 0o600,
-    ("store", "password_file"): 0o600,
-    ("state", "token_file"): 0o600,
-    ("state", "cert_file"): 0o640,
-    ("certs", "external_accounts", "key_file"): 0o600,
-    ("certs", "dns_updates", "key_file"): 0o600,
-    # Systems have a group of programs that may read these.
-    ("certs", "files", "key"): 0o640,
-}
-"""Files with secrets, and the widest mode that each may have."""
-_FEW_CERTIFICATES = 100
-"""Up to which the content of all is checked at a start."""
-_CERTIFICATE = ("certs", "files", "certificate")
-_SEEDS = (("identity", "seed_file"), ("vault", "key_file"), ("vault", "second_key_file"))
-# Files and folders that may come later: the gateway makes them, or starts without (11.2).
-MADE_BY_US: dict[tuple[str, ...], Callable[[int], bool]] = {
-    ("state", "dir"): stat.S_ISDIR,
-    ("discovery", "record"): stat.S_ISREG,
-    ("peers", "file"): stat.S_ISREG,
-    ("plugins", "dir"): stat.S_ISDIR,  # the operator may make it later
-}
 LISTED = "docs/configuration.md lists the settings"
 
 
@@ -95,26 +70,36 @@ class ConfigError(Exception):
 Key = tuple[str, ...]
 Place = tuple[str | int, ...]
 """A key with the number, from 0, of each table of a list: ("auth", "issuer", 1, "audience")."""
+Fields = Mapping[Key, FieldInfo]
 
 
-def load(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -> Settings:
+def load(
+    model: type[Settings], path: Path | None, env: Mapping[str, str], *, thorough: bool = False
+) -> Settings:
     """Return the settings of a file, overridden by `SMARTGW_*` variables of `env`.
 
-    `path` None: use the file in SMARTGW_CONFIG, or no file. Relative paths start at the file's
-    folder. `thorough`: check the content of all certificates, however many. Any invalid content
-    raises ConfigError.
+    Args:
+        model: The model of the whole file, from `compose`.
+        path: The file. With None, the file in SMARTGW_CONFIG is used, if any. Relative paths in
+            the file start at its folder.
+        env: The environment.
+        thorough: Check the content of all files, ignoring `FileRule.check_limit`.
+
+    Raises:
+        ConfigError: The configuration is invalid.
     """
+    fields = dict(_fields(model))
     if path is None and env.get(FILE_VARIABLE):
         path = Path(env[FILE_VARIABLE])
     text = "" if path is None else _text(path)
     values = {} if path is None else _parsed(path, text)
     if path is not None:
-        _anchor_paths(values, path.parent)
+        _anchor_paths(fields, values, path.parent)
     origins: dict[Key, str] = {}
-    problems = list(_override(values, env, origins))
+    problems = list(_override(fields, values, env, origins))
     settings = None
     try:
-        settings = Settings.model_validate(values)
+        settings = model.model_validate(values)
     except ValidationError as error:
         found = error.errors(include_url=False)
     else:
@@ -145,8 +130,8 @@ def load(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -
             continue  # pydantic counts the valid members only; the others have their own line
         member = item.get("ctx", {}).get("member") if item["type"] == REFUSED else None
         place = _place((*item["loc"], *((member,) if member else ())))
-        problems.append(problem(place, *_explain(_names(place), item)))
-    for place, fault, remedy in _file_faults(values, thorough=thorough):
+        problems.append(problem(place, *_explain(fields, _names(place), item)))
+    for place, fault, remedy in _file_faults(fields, values, thorough=thorough):
         problems.append(problem(place, fault, remedy))
     if problems or settings is None:
         problems.sort(key=lambda p: (p.line is None, p.line or 0))
@@ -219,16 +204,16 @@ def _parsed(path: Path, text: str) -> dict[str, Any]:
     )
 
 
-def _anchor_paths(values: dict[str, Any], folder: Path) -> None:
+def _anchor_paths(fields: Fields, values: dict[str, Any], folder: Path) -> None:
     """Make the relative paths of the file start at its folder."""
-    for place, table in _paths(values):
+    for place, table in _paths(fields, values):
         name = str(place[-1])
         if table[name] and not _is_seed(table[name]):
             table[name] = os.path.join(folder, table[name])
 
 
 def _override(
-    values: dict[str, Any], env: Mapping[str, str], origins: dict[Key, str]
+    fields: Fields, values: dict[str, Any], env: Mapping[str, str], origins: dict[Key, str]
 ) -> Iterator[ConfigProblem]:
     """Apply the variables of `env` to `values`, and yield errors for unknown names.
 
@@ -236,7 +221,7 @@ def _override(
     """
     known = {
         PREFIX + "__".join(key).upper(): key
-        for key, field in _FIELDS.items()
+        for key, field in fields.items()
         if len(key) < 3 and _model(field) is not field.annotation
     }
     for name in sorted(env):
@@ -254,13 +239,13 @@ def _override(
         for part in key[:-1]:
             table = table.setdefault(part, {})
         if isinstance(table, dict):
-            table[key[-1]] = _from_variable(key, env[name])
+            table[key[-1]] = _from_variable(fields, key, env[name])
             origins[key] = name
 
 
-def _from_variable(key: Key, text: str) -> object:
+def _from_variable(fields: Fields, key: Key, text: str) -> object:
     """Return the value of a variable. Lists are JSON or separated by commas."""
-    kind = _FIELDS[key].annotation
+    kind = fields[key].annotation
     if str(kind).startswith("tuple"):
         if text.lstrip().startswith("["):
             try:
@@ -278,103 +263,60 @@ def _from_variable(key: Key, text: str) -> object:
     return text
 
 
-def _file_faults(values: dict[str, Any], *, thorough: bool) -> Iterator[tuple[Place, str, str]]:
+def _file_faults(
+    fields: Fields, values: dict[str, Any], *, thorough: bool
+) -> Iterator[tuple[Place, str, str]]:
     """Yield the errors of the files that the settings name, even if other settings are invalid."""
-    paths = tuple(_paths(values))
-    certificates = sum(_names(place) == _CERTIFICATE for place, _ in paths)
-    # With many, a fault of one must not keep the others from being served.
-    thorough = thorough or certificates <= _FEW_CERTIFICATES
+    paths = list(_paths(fields, values))
+    counts = Counter(_names(place) for place, _ in paths)
     for place, table in paths:
-        key, value = _names(place), table[str(place[-1])]
-        if not value or "\0" in value:
-            continue
-        if _is_seed(value):
-            yield place, "holds a seed itself", "put the seed into a file and write the file's path"
-            continue
-        if key in MADE_BY_US:
-            yield from ((place, *fault) for fault in _place_faults(key, Path(value)))
+        key = _names(place)
+        path = table[key[-1]]
+        rule = next((m for m in fields[key].metadata if isinstance(m, FileRule)), FileRule())
+        if not path or "\0" in path:
             continue
         try:
-            mode = os.stat(value).st_mode
-        except OSError as error:
-            remedy = "write the path of an existing file"
-            if key == ("trust", "file") and isinstance(error, FileNotFoundError):
-                remedy = "create it, an empty one will do; add what `smartgw keygen` prints"
-            yield place, f"{shown(value)}: {error.strerror}", remedy
-            continue
-        if not stat.S_ISREG(mode):
-            yield place, f"{shown(value)} is not a file", "write the path of an existing file"
-        elif key in _SECRETS and mode & 0o077 & ~_SECRETS[key]:
-            remedy = f"run: chmod {_SECRETS[key]:o} {shlex.quote(value)}"
-            yield place, f"{shown(value)} is open to others", remedy
-        elif key == ("bus", "nkey_seed_file"):
-            if not _holds_a_seed(Path(value)):
-                remedy = "write the one line that `nk -gen user` prints, beginning with SU"
-                yield place, f"{shown(value)} does not hold the seed of a NATS user", remedy
-        elif key == _CERTIFICATE:
-            faults = _certificate_faults(table) if thorough else ()
-            yield from ((place, *fault) for fault in faults)
-        elif key == ("auth", "issuer", "jwks_file"):
-            yield from ((place, *fault) for fault in _key_set_faults(Path(value)))
-        elif key == _TSIG_KEY:
-            try:
-                tsig_secret(Path(value).read_bytes())
-            except (OSError, ValueError):
-                remedy = "write only the line that `openssl rand -base64 32` prints"
-                yield place, f"{shown(value)} has no readable secret of 16 bytes or more", remedy
-        elif key in _SEEDS:
-            try:
-                keyfile.load(value)
-            except keyfile.KeyFileError as error:
-                yield place, str(error), "write the path of a file that `smartgw keygen` made"
+            _check_path(path, rule)
+            if rule.check and (thorough or not rule.check_limit or counts[key] <= rule.check_limit):
+                rule.check(path, table)
+        except PydanticCustomError as error:
+            context = error.context or {}
+            yield place, context["fault"], context["remedy"]
 
 
-def _place_faults(key: Key, path: Path) -> Iterator[tuple[str, str]]:
-    """Yield the errors of a path at which the gateway creates a file or folder."""
-    kind = "folder" if MADE_BY_US[key] is stat.S_ISDIR else "file"
+def _check_path(path: str, rule: FileRule) -> None:
+    """Call `refuse` unless the path exists with the type and the permissions of its rule."""
+    if _is_seed(path):
+        refuse("holds a seed itself", "put the seed into a file and write the file's path")
+    if rule.may_be_missing:
+        _check_optional_path(Path(path), rule.may_be_missing)
+        return
     try:
-        if not MADE_BY_US[key](path.stat().st_mode):
-            yield f"{shown(str(path))} is not a {kind}", f"write the path of a {kind}, or a new one"
+        mode = os.stat(path).st_mode
+    except FileNotFoundError as error:
+        refuse(f"{shown(path)}: {error.strerror}", rule.missing_remedy)
+    except OSError as error:
+        refuse(f"{shown(path)}: {error.strerror}", "write the path of an existing file")
+    if not stat.S_ISREG(mode):
+        refuse(f"{shown(path)} is not a file", "write the path of an existing file")
+    if mode & 0o077 & ~rule.mode:
+        refuse(f"{shown(path)} is open to others", f"run: chmod {rule.mode:o} {shlex.quote(path)}")
+
+
+def _check_optional_path(path: Path, kind: str) -> None:
+    """Call `refuse` unless the path is a file or folder, as `kind` says, or can become one."""
+    is_kind = stat.S_ISDIR if kind == "folder" else stat.S_ISREG
+    try:
+        if not is_kind(path.stat().st_mode):
+            refuse(
+                f"{shown(str(path))} is not a {kind}", f"write the path of a {kind}, or a new one"
+            )
     except FileNotFoundError:
         if not path.parent.is_dir():
-            fault = f"{shown(str(path.parent))}: no such folder"
-            yield fault, f"run: mkdir -p {shlex.quote(str(path.parent))}"
+            parent = str(path.parent)
+            refuse(f"{shown(parent)}: no such folder", f"run: mkdir -p {shlex.quote(parent)}")
     except OSError as error:
-        yield f"{shown(str(path))}: {error.strerror}", f"write the path of a {kind} of ours"
-
-
-def _holds_a_seed(path: Path) -> bool:
-    try:
-        content = path.read_bytes()[:200]
-    except OSError:
-        return False
-    return re.fullmatch(rb"SU[A-Z2-7]{56}", content.strip()) is not None
-
-
-def _certificate_faults(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    # Imported late: it takes 7 MiB, and most gateways have none.
-    from smartgw.features.certificates.data.files import read_files
-    from smartgw_certs.checks import REMEDIES, CertificateRefused
-
-    try:
-        read_files(Path(table["certificate"]), Path(str(table.get("key"))), out_of_date=True)
-    except CertificateRefused as refused:
-        yield f"{shown(table['certificate'])}: {refused}", REMEDIES[refused.fault]
-    except (OSError, ValueError):
-        pass  # the key has a line of its own
-
-
-def _key_set_faults(path: Path) -> Iterator[tuple[str, str]]:
-    # Imported late: workers read settings too, and verify no tokens.
-    from smartgw.proxy.auth.jwks import MAX_JWKS_BYTES, KeysRefused, parse_keys
-
-    try:
-        with path.open("rb") as file:
-            parse_keys(file.read(MAX_JWKS_BYTES + 1))
-    except KeysRefused as error:
-        yield f"{shown(str(path))} {error}", "write the path of a JWK set with Ed25519 public keys"
-    except OSError as error:
-        yield f"{shown(str(path))}: {error.strerror}", "make it readable for this user"
+        refuse(f"{shown(str(path))}: {error.strerror}", f"write the path of a {kind} of ours")
 
 
 def _is_seed(value: str) -> bool:
@@ -399,22 +341,21 @@ def _fields(model: type[BaseModel], above: Key = ()) -> Iterator[tuple[Key, Fiel
             yield from _fields(inner, key)
 
 
-_FIELDS = dict(_fields(Settings))
-
-
-def _paths(table: dict[str, Any], above: Place = ()) -> Iterator[tuple[Place, dict[str, Any]]]:
+def _paths(
+    fields: Fields, table: dict[str, Any], above: Place = ()
+) -> Iterator[tuple[Place, dict[str, Any]]]:
     """Yield the place of each path in the settings, and the table that has it."""
     for name, value in table.items():
         place = (*above, name)
-        field = _FIELDS.get(_names(place))
+        field = fields.get(_names(place))
         if isinstance(value, str) and field is not None and "Path" in str(field.annotation):
             yield place, table
         elif isinstance(value, dict) and field is not None:
-            yield from _paths(value, place)
+            yield from _paths(fields, value, place)
         elif isinstance(value, list) and field is not None:
             for number, each in enumerate(value):
                 if isinstance(each, dict):
-                    yield from _paths(each, (*place, number))
+                    yield from _paths(fields, each, (*place, number))
 
 
 def _place(location: Sequence[int | str]) -> Place:
@@ -470,14 +411,14 @@ EXPECTED = {
 }
 
 
-def _explain(key: Key, error: ErrorDetails) -> tuple[str, str]:
+def _explain(fields: Fields, key: Key, error: ErrorDetails) -> tuple[str, str]:
     """Return reason and remedy for an error of pydantic."""
     kind, value, context = error["type"], error["input"], error.get("ctx", {})
     if kind == REFUSED:
         return context["fault"], context["remedy"]
     if kind == "extra_forbidden":
-        return "is no setting", _nearest(key)
-    right = f"write {_example(key)}"
+        return "is no setting", _nearest(fields, key)
+    right = f"write {_example(fields, key)}"
     hidden = key[0] in ("bus", "store")  # a URL may hold a password
     value_shown = "the value" if hidden else shown(value)
     if kind == "missing":
@@ -499,20 +440,20 @@ def _explain(key: Key, error: ErrorDetails) -> tuple[str, str]:
     return f"{value_shown} is not {expected}", right
 
 
-def _nearest(key: Key) -> str:
+def _nearest(fields: Fields, key: Key) -> str:
     """Return the remedy for an unknown key: the most similar known one."""
-    siblings = [k[-1] for k in _FIELDS if k[:-1] == key[:-1]]
+    siblings = [k[-1] for k in fields if k[:-1] == key[:-1]]
     near = [(*key[:-1], name) for name in difflib.get_close_matches(key[-1], siblings, 1, 0.6)]
     # Else the right name in the wrong table.
-    near = near or [k for k in _FIELDS if k[-1] == key[-1]]
+    near = near or [k for k in fields if k[-1] == key[-1]]
     if not near:
         return f"remove it; {LISTED}"
     return f"did you mean {'.'.join(near[0])}? else remove it"
 
 
-def _example(key: Key) -> str:
+def _example(fields: Fields, key: Key) -> str:
     """Return a valid line of TOML for a key."""
-    field = _FIELDS.get(key)
+    field = fields.get(key)
     if field is None:
         return f"another value; {LISTED}"
     if model := _model(field):

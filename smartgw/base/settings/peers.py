@@ -4,13 +4,21 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
-from smartgw.base.settings.values import FilePath, Seconds, Section, ValidatorUrl, refuse, unique
+from smartgw.base.settings.values import (
+    FilePath,
+    FileRule,
+    Seconds,
+    Section,
+    ValidatorUrl,
+    refuse,
+    unique,
+)
 
 
 class PeersConfig(Section):
     """The directory of clusters. Without one, this cluster is the only one."""
 
-    file: FilePath | None = Field(
+    file: Annotated[FilePath | None, FileRule(may_be_missing="file")] = Field(
         default=None,
         examples=["/etc/smartgw/clusters.json"],
         description="File with the list of clusters. A change applies within a second. Use the "

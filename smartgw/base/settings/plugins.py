@@ -4,13 +4,19 @@ from typing import Annotated
 
 from pydantic import Field
 
-from smartgw.base.settings.values import Count, FilePath, Seconds, Section
+from smartgw.base.settings.values import (
+    Count,
+    FilePath,
+    FileRule,
+    Seconds,
+    Section,
+)
 
 
 class PluginsConfig(Section):
     """The plugins that the operator has written."""
 
-    dir: FilePath | None = Field(
+    dir: Annotated[FilePath | None, FileRule(may_be_missing="folder")] = Field(
         default=None,
         examples=["/etc/smartgw/plugins"],
         description="Folder with plugins in Python. The plugin `python` in rules names one of its "

@@ -8,6 +8,7 @@ from smartgw.base.settings.values import (
     Access,
     AuditSink,
     Count,
+    NeedsRestart,
     Seconds,
     Section,
     SocketPath,
@@ -18,12 +19,12 @@ from smartgw.base.settings.values import (
 class LogConfig(Section):
     """The logs of requests, changes and the gateway itself."""
 
-    access: Access = Field(
+    access: NeedsRestart[Access] = Field(
         default="stdout",
         description='Destination of the access log, with one JSON line for each request: "stdout" '
         '(or "-"), "off", or an absolute path. If the disk is slow, lines are dropped and counted.',
     )
-    audit: AuditSink = Field(
+    audit: NeedsRestart[AuditSink] = Field(
         default="stderr",
         description="Destination of the audit log, with one JSON line for each change through the "
         'API: "stderr", "stdout", "off", or an absolute path. A change waits for its line, at most'
@@ -39,13 +40,13 @@ class LogConfig(Section):
 class ProcessesConfig(Section):
     """The worker processes, and the upgrade to a new generation."""
 
-    workers: Annotated[Count, Field(le=256)] = Field(
+    workers: NeedsRestart[Annotated[Count, Field(le=256)]] = Field(
         default=1,
         description="Number of processes that carry traffic. One for each core is usually best. "
         "Each has its own connections to hosts and its own limits. With more than one, a further "
         "process controls them.",
     )
-    handover: SocketPath | None = Field(
+    handover: NeedsRestart[SocketPath | None] = Field(
         default=None,
         examples=["/run/smartgw/handover.sock"],
         description="Unix socket at which a running gateway passes its listening sockets to the "

@@ -12,10 +12,24 @@ from pydantic import (
     field_validator,
 )
 
-from smartgw.base.settings.values import FilePath, Seconds, Section, ValidatorUrl, refuse, unique
+from smartgw.base.settings.values import (
+    SECRET_FILE,
+    SEED_FILE,
+    FilePath,
+    FileRule,
+    NeedsRestart,
+    Seconds,
+    Section,
+    ValidatorUrl,
+    refuse,
+    unique,
+)
 from smartgw_hosts.protocol.identity import PublicKey
 
 Bucket = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,63})?$")]
+_ENROLLMENT_FILE = FileRule(
+    missing_remedy="create it, an empty one will do; add what `smartgw keygen` prints"
+)
 
 
 def _public_key(value: str) -> str:
@@ -28,13 +42,13 @@ def _public_key(value: str) -> str:
 class TrustConfig(Section):
     """The hosts that the gateway trusts."""
 
-    mode: Literal["enrolment", "first-use"] = Field(
+    mode: NeedsRestart[Literal["enrolment", "first-use"]] = Field(
         default="enrolment",
         description='"enrolment" routes only to enrolled hosts. "first-use" trusts the first key '
         "of each host id. It is for development only, because anyone on the bus can then take over"
         " an app.",
     )
-    file: FilePath | None = Field(
+    file: Annotated[FilePath | None, _ENROLLMENT_FILE] = Field(
         default=None,
         validate_default=True,
         examples=["/etc/smartgw/hosts.toml"],
@@ -58,7 +72,7 @@ class TrustConfig(Section):
 class IdentityConfig(Section):
     """The cluster's own key, which all its gateways share."""
 
-    seed_file: FilePath | None = Field(
+    seed_file: Annotated[FilePath | None, SEED_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/cluster.seed"],
         description="File with the seed of the cluster's key, readable by its owner only. Create "
@@ -72,7 +86,7 @@ class StateConfig(Section):
 
     model_config = ConfigDict(serialize_by_alias=True)
 
-    dir: FilePath | None = Field(
+    dir: Annotated[FilePath | None, FileRule(may_be_missing="folder")] = Field(
         default=None,
         examples=["/var/lib/smartgw"],
         description="Folder for the last hosts and the last shared state. With it, a gateway can "
@@ -114,14 +128,14 @@ class StateConfig(Section):
         description="For a gateway apart: the public key of the cluster, which signs its bundles. "
         "Name two while the cluster changes its key.",
     )
-    token_file: FilePath | None = Field(
+    token_file: Annotated[FilePath | None, SECRET_FILE] = Field(
         default=None,
         validate_default=True,
         examples=["/etc/smartgw/gateway.token"],
         description="For a gateway apart: file with the token from `smartgw gateways add`, readable"
         " by its owner only. A new token is used without a restart.",
     )
-    cert_file: FilePath | None = Field(
+    cert_file: Annotated[FilePath | None, FileRule(mode=0o640)] = Field(
         default=None,
         examples=["/etc/smartgw/gateway.pem"],
         description="For a gateway apart: PEM file with a client certificate and its key.",

@@ -1,14 +1,17 @@
 """The types of settings, each with its error message."""
 
 import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
-from typing import Annotated, NoReturn, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, NoReturn, TypeVar
 
 import idna
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 from pydantic_core import PydanticCustomError
 
+from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_id
 
 T = TypeVar("T")
@@ -20,6 +23,56 @@ class Section(BaseModel):
     """An immutable table of the file that refuses unknown keys."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+class FeatureSection(Section):
+    """A feature's table in the file. The feature's `settings.py` exports it as `SECTION`.
+
+    Attributes:
+        name: The name of the table.
+        after: The table that this one follows in validation and in the documentation.
+        needs_restart: Whether a reload leaves the whole table unchanged. For single fields, use
+            `NeedsRestart`.
+    """
+
+    name: ClassVar[str]
+    after: ClassVar[str] = "processes"
+    needs_restart: ClassVar[bool] = False
+
+    @classmethod
+    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
+        """Call `refuse` if a top-level setting or table conflicts with this feature.
+
+        Args:
+            name: The setting or table that was just validated. An error is reported there.
+            valid: That value and all earlier valid ones, by name.
+        """
+
+
+RESTART = "needs a restart"
+NeedsRestart = Annotated[T, RESTART]
+"""Marks a setting or table that a reload leaves unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileRule:
+    """Annotates a path setting with what `load` verifies on disk.
+
+    Without a rule, the path must be an existing regular file.
+
+    Attributes:
+        mode: The widest permissions that group and others may have.
+        check: Calls `refuse` if the content is invalid. It gets the path and the path's table.
+        check_limit: If the setting occurs more often, only `smartgw check` runs `check`.
+        may_be_missing: What the path must be if it exists. None if it has to exist.
+        missing_remedy: The advice for a file that does not exist.
+    """
+
+    mode: int = 0o777
+    check: Callable[[str, Mapping[str, Any]], None] | None = None
+    check_limit: int | None = None
+    may_be_missing: Literal["file", "folder"] | None = None
+    missing_remedy: str = "write the path of an existing file"
 
 
 def refuse(fault: str, remedy: str, member: str | None = None) -> NoReturn:
@@ -101,6 +154,14 @@ def _host_port(value: str) -> str:
             f"{shown(value)} is not host:port",
             'write "0.0.0.0:8080", or "[::]:8080" for IPv6, with a port up to 65535',
         )
+    return value
+
+
+def _address(value: str) -> str:
+    try:
+        ip_address(split_host_port(value)[0])
+    except ValueError:
+        refuse(f"{shown(value)} is no IP address with a port", 'write "10.0.0.53:53"')
     return value
 
 
@@ -253,9 +314,20 @@ def _socket_path(value: str) -> str:
     return value
 
 
+def _check_seed(path: str, table: Mapping[str, Any]) -> None:
+    try:
+        keyfile.load(path)
+    except keyfile.KeyFileError as error:
+        refuse(str(error), "write the path of a file that `smartgw keygen` made")
+
+
+SECRET_FILE = FileRule(mode=0o600)
+SEED_FILE = FileRule(check=_check_seed)
+
 Id = Annotated[str, AfterValidator(_id)]
 DnsName = Annotated[str, AfterValidator(_dns_name)]
 HostPort = Annotated[str, AfterValidator(_host_port)]
+AddressPort = Annotated[HostPort, AfterValidator(_address)]
 Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(_network)]
 Networks = Annotated[tuple[Network, ...], AfterValidator(unique)]
 BusServer = Annotated[str, AfterValidator(_bus_server)]

@@ -1,14 +1,20 @@
 """The settings of the key that encrypts secrets in the shared state (contract 9.4)."""
 
+from typing import Annotated
+
 from pydantic import Field
 
-from smartgw.base.settings.values import FilePath, Section
+from smartgw.base.settings.values import (
+    SEED_FILE,
+    FilePath,
+    Section,
+)
 
 
 class VaultConfig(Section):
     """The key that encrypts secrets in the shared state."""
 
-    key_file: FilePath | None = Field(
+    key_file: Annotated[FilePath | None, SEED_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/vault.seed"],
         description="File with the key that encrypts private keys in the shared state. Create it "
@@ -16,7 +22,7 @@ class VaultConfig(Section):
         "`state.bucket`. By default `identity.seed_file` is used, which is enough for a single "
         "cluster.",
     )
-    second_key_file: FilePath | None = Field(
+    second_key_file: Annotated[FilePath | None, SEED_FILE] = Field(
         default=None,
         examples=["/etc/smartgw/vault-new.seed"],
         description="A second key, which can only decrypt. To change keys, name the new one here "

@@ -16,6 +16,7 @@ from pathlib import Path
 import aiohttp
 
 from smartgw.base.http_client import fetch
+from smartgw.base.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
 from smartgw.base.rights import Right
 from smartgw.base.settings.core import AuthConfig
 from smartgw.base.settings.values import is_keys_url
@@ -23,7 +24,6 @@ from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.sign_in import PageSignIn
 from smartgw.control.health.problems import ISSUER_DOWN
-from smartgw.proxy.auth.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, KeysRefused, parse_keys
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, claimed, judge
 from smartgw_hosts.keyfile import open_at_once
 from smartgw_hosts.protocol.identity import Identity

@@ -28,6 +28,7 @@ from smartgw.control.health.nats import (
     replica_faults,
     server_fault,
 )
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.hosts.problems import HOSTS_UNHEARD
 from smartgw.state import jetstream
 from smartgw.state.bus import make_bus
@@ -262,7 +263,7 @@ class NatsMonitor:
     async def _watch_buckets(self, bus: Bus, store: Store) -> None:
         settings = self._settings
         names = [settings.state.bucket, f"{settings.state.bucket}-usage"]
-        if settings.listen.https and settings.certs.authorities:
+        if settings.listen.https and settings.section(CertsConfig).authorities:
             names.append(f"{settings.state.bucket}-certs")
         while not store.loaded:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_SECONDS)

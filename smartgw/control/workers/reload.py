@@ -1,64 +1,43 @@
 """Decides which changed settings a reload applies (contract 11.1)."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Any
+from functools import reduce
+from operator import getitem
 
+from pydantic import BaseModel
+
+from smartgw.base.settings.core import Settings
+from smartgw.base.settings.values import RESTART
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_NEEDED
 
-FIXED = (
-    ("cluster",),
-    ("gateway",),
-    ("listen",),
-    ("bus",),
-    ("trust", "mode"),
-    ("discovery",),
-    ("state",),
-    ("apps",),
-    ("identity",),
-    ("vault",),
-    ("rates", "window"),
-    ("rates", "callers"),
-    ("store",),
-    ("dns",),
-    ("domains",),
-    ("log", "access"),
-    ("log", "audit"),
-    ("traces",),
-    ("processes", "workers"),
-    ("processes", "handover"),
-)
-"""Settings that sockets, ids, the bus or the pool were made with."""
 
-Values = Mapping[str, Any]
+def fixed_settings(model: type[BaseModel]) -> Iterator[tuple[str, ...]]:
+    """Yield the key of each setting or table that is marked `NeedsRestart`."""
+    for name, field in model.model_fields.items():
+        kind = field.annotation
+        if RESTART in field.metadata:
+            yield (field.alias or name,)
+        elif isinstance(kind, type) and issubclass(kind, BaseModel):
+            yield from ((name, *key) for key in fixed_settings(kind))
 
 
-def merge(current: Values, wanted: Values) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return the new settings, and the dotted keys of changes that need a restart.
-
-    Both arguments are complete settings as nested dictionaries. The sections in FIXED stay
-    unchanged.
-    """
-    merged: dict[str, Any] = {
-        name: dict(value) if isinstance(value, Mapping) else value for name, value in wanted.items()
-    }
+def merge(current: Settings, wanted: Settings) -> tuple[Settings, tuple[str, ...]]:
+    """Return the settings after a reload, and the dotted keys of changes that need a restart."""
+    before = current.model_dump()
+    merged = wanted.model_dump()
     kept: list[str] = []
-    for name, *rest in FIXED:
-        if not rest:
-            if merged[name] != current[name]:
-                kept.extend(_changed(name, current[name], merged[name]))
-                merged[name] = current[name]
-        elif merged[name][rest[0]] != current[name][rest[0]]:
-            kept.append(f"{name}.{rest[0]}")
-            merged[name][rest[0]] = current[name][rest[0]]
-    return merged, tuple(kept)
-
-
-def _changed(name: str, current: Any, wanted: Any) -> list[str]:
-    if not isinstance(current, Mapping):
-        return [name]
-    return [f"{name}.{key}" for key in current if current[key] != wanted.get(key)]
+    for *tables, name in fixed_settings(type(wanted)):
+        old = reduce(getitem, tables, before)[name]
+        table = reduce(getitem, tables, merged)
+        dotted = ".".join((*tables, name))
+        if isinstance(old, dict):
+            kept += [f"{dotted}.{key}" for key in old if old[key] != table[name][key]]
+        elif old != table[name]:
+            kept.append(dotted)
+        table[name] = old
+    return wanted.model_validate(merged), tuple(kept)
 
 
 class Reloads:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from smartgw.base.settings.load import Settings
 from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.backup.client import BucketClient
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
 from smartgw.state.disk import cache as last_desired
@@ -67,7 +68,9 @@ def _is_lost(kind: BucketKind, live: BucketSnapshot | None, settings: Settings) 
         return True
     if data_of(kind, live).records:
         return False
-    in_use = kind is BucketKind.STATE or (kind is BucketKind.CERTS and settings.certs.authorities)
+    in_use = kind is BucketKind.STATE or (
+        kind is BucketKind.CERTS and settings.section(CertsConfig).authorities
+    )
     if not in_use:
         return False
     with contextlib.suppress(BackupError):
@@ -84,7 +87,9 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
         BackupError: There is no usable copy.
     """
     directory = settings.state.dir
-    if kind is BucketKind.USAGE or (kind is BucketKind.CERTS and not settings.certs.authorities):
+    if kind is BucketKind.USAGE or (
+        kind is BucketKind.CERTS and not settings.section(CertsConfig).authorities
+    ):
         return BucketSnapshot({})
     advice = "Run the command on another gateway's machine, or restore a backup file"
     if directory is None:

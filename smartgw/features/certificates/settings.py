@@ -1,22 +1,50 @@
 """The settings of certificates (contract 9.4)."""
 
-from typing import Annotated
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
 
 from pydantic import Field
 
-from smartgw.base.settings.values import Count, Email, FilePath, Section, Text
-from smartgw.features.dns.settings import AddressPort
+from smartgw.base.settings.values import (
+    SECRET_FILE,
+    AddressPort,
+    Count,
+    Email,
+    FeatureSection,
+    FilePath,
+    FileRule,
+    Section,
+    Text,
+    refuse,
+    shown,
+)
+
+
+def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
+    # Imported late: it takes 7 MiB, and most gateways have no certificate files.
+    from smartgw.features.certificates.data.files import read_files
+    from smartgw_certs.checks import REMEDIES, CertificateRefused
+
+    try:
+        read_files(Path(path), Path(str(table.get("key"))), out_of_date=True)
+    except CertificateRefused as refused:
+        refuse(f"{shown(path)}: {refused}", REMEDIES[refused.fault])
+    except (OSError, ValueError):
+        pass  # reported for the key's own setting
 
 
 class CertificateFiles(Section):
     """One of your own certificates."""
 
-    certificate: FilePath = Field(
+    # With many certificates, an invalid one must not keep the others from being served.
+    certificate: Annotated[FilePath, FileRule(check=_check_certificate, check_limit=100)] = Field(
         examples=["/etc/smartgw/tls/shop.pem"],
         description="PEM file with the certificate and its chain, in any order. A change applies "
         "within three seconds. If the new certificate is invalid, the old one stays.",
     )
-    key: FilePath = Field(
+    # Many systems have a group of programs that may read TLS keys.
+    key: Annotated[FilePath, FileRule(mode=0o640)] = Field(
         examples=["/etc/smartgw/tls/shop.key"],
         description="PEM file with the private key, not readable by everyone. It is ECDSA on P-256"
         " or P-384, Ed25519, or RSA with at least 2,048 bits. A handshake with ECDSA costs half as"
@@ -34,7 +62,7 @@ class ExternalAccounts(Section):
     key_id: Text = Field(
         examples=["kid-1"], description="The key identifier from the authority's website."
     )
-    key_file: FilePath = Field(
+    key_file: Annotated[FilePath, SECRET_FILE] = Field(
         examples=["/etc/smartgw/acme.key"],
         description="File with the HMAC key from the authority's website, in base64url.",
     )
@@ -50,13 +78,16 @@ class DnsUpdates(Section):
     key_name: Text = Field(
         examples=["smartgw"], description="Name of the TSIG key (HMAC-SHA256) for the updates."
     )
-    key_file: FilePath = Field(
+    key_file: Annotated[FilePath, SECRET_FILE] = Field(
         examples=["/etc/smartgw/tsig.key"], description="File with the TSIG key in base64."
     )
 
 
-class CertsConfig(Section):
+class CertsConfig(FeatureSection):
     """Certificates for `listen.https`."""
+
+    name = "certs"
+    after = "listen"
 
     files: tuple[CertificateFiles, ...] = Field(
         default=(),
@@ -128,3 +159,39 @@ class CertsConfig(Section):
         "HTTPS (Strict-Transport-Security, RFC 6797). Off by default, because browsers remember it"
         " even if you turn it off. An app's own field has priority.",
     )
+
+    @classmethod
+    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
+        """Require a certificate for HTTPS, and a bucket and an encryption key for ACME."""
+        certs = valid.get(cls.name)
+        if certs is None:
+            return
+        listen = valid.get("listen")
+        if name == cls.name and listen and listen.https and not (certs.files or certs.authorities):
+            refuse(
+                "is missing, and without a certificate nobody can connect to listen.https",
+                "write [[certs.files]] with certificate and key, or authorities = "
+                '["letsencrypt"] under [certs], or remove listen.https',
+                "files",
+            )
+        if name == "state" and certs.authorities and valid[name].sources:
+            refuse(
+                "stands beside certs.authorities, and a gateway apart orders nothing",
+                "give it certificates as [[certs.files]]",
+                "from",
+            )
+        if name == "vault" and certs.authorities and valid.keys() >= {"state", "identity"}:
+            if not valid["state"].bucket:
+                refuse(
+                    "has no use without state.bucket, where certs.authorities needs both",
+                    'write bucket = "smartgw" under [state], or remove certs.authorities',
+                )
+            if valid[name].key_file is None and valid["identity"].seed_file is None:
+                refuse(
+                    "is missing, and certs.authorities needs it to keep private keys",
+                    "run `smartgw keygen --vault vault.seed` and name the file here",
+                    "key_file",
+                )
+
+
+SECTION = CertsConfig

@@ -18,7 +18,9 @@ from smartgw.features.certificates.acme.preflight import OwnLook
 from smartgw.features.certificates.acme.propagation import Witness, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
 from smartgw.features.certificates.data.cache import SleepingCertificates
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.dns.service import Nameserver
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.problems import DISK_FULL
@@ -67,10 +69,10 @@ class OrderedCertificates:
             on_change=self._changed,
         )
         self._sleeping = SleepingCertificates(self._records.path, vault)
-        judge = partial(addresses.public, networks=own.domains.networks)
-        resolvers = [*map(split_host_port, own.domains.resolvers)]
+        judge = partial(addresses.public, networks=own.section(DomainsConfig).networks)
+        resolvers = [*map(split_host_port, own.section(DomainsConfig).resolvers)]
         authority = Authority(lambda: nameserver().zones.catalog, resolvers, judge)
-        looks = OwnLook(authority, judge, lambda: settings().certs.http_port)
+        looks = OwnLook(authority, judge, lambda: settings().section(CertsConfig).http_port)
         self._witnesses = Witnesses(
             self._bucket,
             Witness(own.cluster, own.gateway, seals=vault.key_id),
@@ -160,5 +162,5 @@ def _updated(settings: Settings) -> list[UpdatedZone]:
             one.key_name,
             one.key_file.read_text().strip(),
         )
-        for one in settings.certs.dns_updates
+        for one in settings.section(CertsConfig).dns_updates
     ]

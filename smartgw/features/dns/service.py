@@ -24,7 +24,9 @@ from smartgw.base.vault import make_vault
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.problems import GATEWAY_CLOCK, ZONE_REJECTED, ZONES_LOADING
+from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
 from smartgw_dns.dns_answer import DnsAnswer
@@ -76,7 +78,7 @@ class Nameserver:
         durable: DurableState | None,
         identity: Identity | None,
     ) -> None:
-        dns = settings.dns
+        dns = settings.section(DnsConfig)
         self.aside = BackgroundExecutor()
         self._settings = settings
         self._vault = make_vault(settings)
@@ -159,7 +161,7 @@ class Nameserver:
         from smartgw_dns.authority import Authority
 
         assert self.store is not None, "the settings name a bucket"
-        domains = self._settings.domains
+        domains = self._settings.section(DomainsConfig)
         authority = Authority(
             lambda: self.zones.catalog,
             [*map(split_host_port, domains.resolvers)],

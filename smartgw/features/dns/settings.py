@@ -2,18 +2,20 @@
 
 import base64
 import re
-from ipaddress import ip_address
-from typing import Annotated, Literal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from smartgw.base.settings.values import (
+    AddressPort,
+    FeatureSection,
     FilePath,
-    HostPort,
+    FileRule,
     Section,
     refuse,
     shown,
-    split_host_port,
     unique,
 )
 
@@ -23,21 +25,10 @@ _LONGEST_NAME = 200
 _SHORTEST_SECRET = 16
 
 
-def _address(value: str) -> str:
-    try:
-        ip_address(split_host_port(value)[0])
-    except ValueError:
-        refuse(f"{shown(value)} is no IP address with a port", 'write "10.0.0.53:53"')
-    return value
-
-
 def _rate(value: object) -> object:
     if isinstance(value, bool) or not isinstance(value, int):
         refuse(f"{shown(value)} is not a whole number", "write 200, or 0 for no limit")
     return value
-
-
-AddressPort = Annotated[HostPort, AfterValidator(_address)]
 
 
 def _name(value: str) -> str:
@@ -59,6 +50,16 @@ def tsig_secret(text: bytes) -> bytes:
     return secret
 
 
+def _check_tsig_key(path: str, table: Mapping[str, Any]) -> None:
+    try:
+        tsig_secret(Path(path).read_bytes())
+    except (OSError, ValueError):
+        refuse(
+            f"{shown(path)} has no readable secret of 16 bytes or more",
+            "write only the line that `openssl rand -base64 32` prints",
+        )
+
+
 class SecondaryConfig(Section):
     """Name servers that copy zones from the gateways, with one TSIG key."""
 
@@ -71,7 +72,7 @@ class SecondaryConfig(Section):
     key_name: Annotated[str, AfterValidator(_name)] = Field(
         examples=["ns2"], description="Name of the TSIG key, the same as at the secondary."
     )
-    key_file: FilePath = Field(
+    key_file: Annotated[FilePath, FileRule(mode=0o600, check=_check_tsig_key)] = Field(
         examples=["/etc/smartgw/ns2.key"],
         description="File with the secret of the key in base64: `openssl rand -base64 32`.",
     )
@@ -98,8 +99,12 @@ def _own_keys(secondaries: tuple[SecondaryConfig, ...]) -> tuple[SecondaryConfig
     return secondaries
 
 
-class DnsConfig(Section):
+class DnsConfig(FeatureSection):
     """The DNS server for the zones in `state.bucket`."""
+
+    name = "dns"
+    after = "store"
+    needs_restart = True
 
     listen: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
         default=(),
@@ -131,3 +136,21 @@ class DnsConfig(Section):
         description="Secondary name servers, each as a table `[[dns.secondary]]`. Give all "
         "gateways the same tables.",
     )
+
+    @classmethod
+    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
+        """Refuse a DNS server on a gateway that has no zones."""
+        state = valid.get("state")
+        if name != cls.name or not state or not valid[name].listen:
+            return
+        if not state.bucket:
+            refuse(
+                "is named, and without state.bucket there is no zone",
+                'write bucket = "smartgw" under [state], or remove dns.listen',
+                "listen",
+            )
+        if state.sources:
+            refuse("is named, and a gateway apart has no zones", "remove it", "listen")
+
+
+SECTION = DnsConfig

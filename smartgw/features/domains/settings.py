@@ -6,12 +6,15 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from smartgw.base.settings.values import Networks, Section, unique
-from smartgw.features.dns.settings import AddressPort
+from smartgw.base.settings.values import AddressPort, FeatureSection, Networks, unique
 
 
-class DomainsConfig(Section):
+class DomainsConfig(FeatureSection):
     """How the proofs of tenants' domains are looked at, and who may ask for them."""
+
+    name = "domains"
+    after = "dns"
+    needs_restart = True
 
     resolvers: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
         default=(),
@@ -44,3 +47,6 @@ class DomainsConfig(Section):
         description="Whether the gateway looks from outside at each hostname that is new or has a "
         "new certificate. `smartgw probe` lists the results.",
     )
+
+
+SECTION = DomainsConfig

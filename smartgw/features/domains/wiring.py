@@ -6,6 +6,7 @@ from functools import partial
 from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.service import DomainWatcher
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.state.interface import DurableState
 from smartgw.state.service import reserved
@@ -22,8 +23,10 @@ def make_watcher(
 ) -> DomainWatcher:
     """Return the watcher. `settings` and `clusters` return the present values."""
     own = settings()
-    judge = partial(addresses.public, networks=own.domains.networks)
-    authority = Authority(catalog, [*map(split_host_port, own.domains.resolvers)], judge)
+    judge = partial(addresses.public, networks=own.section(DomainsConfig).networks)
+    authority = Authority(
+        catalog, [*map(split_host_port, own.section(DomainsConfig).resolvers)], judge
+    )
     prober = ProofProber(
         authority, judge, lambda: settings().base_domains, lambda: reserved(settings())
     )
@@ -31,6 +34,6 @@ def make_watcher(
     def quorum() -> int:
         known = clusters().clusters
         several = known is not None and len(known.clusters) > 1
-        return own.domains.clusters or (2 if several else 1)
+        return own.section(DomainsConfig).clusters or (2 if several else 1)
 
     return DomainWatcher(durable, prober, own.cluster, own.gateway, quorum)

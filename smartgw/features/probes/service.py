@@ -15,6 +15,8 @@ from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.health.monitor import ProblemWatch
 from smartgw.control.sync.applier import Acceptance
+from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.probes.addresses import addresses_of
 from smartgw.features.probes.client import MAX_ADDRESSES, look
 from smartgw.features.probes.data.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
@@ -97,7 +99,7 @@ class Probes:
         await asyncio.sleep(_SPREAD_SECONDS)
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
-        port = (settings.certs.redirect_port if https else None) or port
+        port = (settings.section(CertsConfig).redirect_port if https else None) or port
         certificate = self._own.fingerprint(hostname)
         return ProbeTicket(hostname, self._nonce, generation, certificate, bool(https), port)
 
@@ -145,7 +147,7 @@ class Probes:
                 self._doubt(self._orders.pop(key).names)
 
     def _doubt(self, names: Iterable[str]) -> None:
-        for name in names if self._gateway.settings.domains.probe else ():
+        for name in names if self._gateway.settings.section(DomainsConfig).probe else ():
             unseen = {"state": "unverified", "expected": None, "seen": (), "findings": ()}
             due = time.monotonic() + _FIRST_SECONDS
             probed = Probed({"hostname": name, **unseen}, due, pause=_FIRST_SECONDS)
@@ -178,7 +180,7 @@ class Probes:
             probed.due = float("inf") if fits else time.monotonic() + probed.pause
 
     async def _probe(self, hostname: str) -> dict[str, Any]:
-        resolvers = [*map(split_host_port, self._gateway.settings.domains.resolvers)]
+        resolvers = [*map(split_host_port, self._gateway.settings.section(DomainsConfig).resolvers)]
         found, error = await addresses_of(hostname, resolvers, self._resolver)
         ticket = await self.ticket(hostname)
         looks = (self._look(ticket, address) for address in found[:MAX_ADDRESSES])
@@ -186,7 +188,12 @@ class Probes:
 
     async def _look(self, ticket: ProbeTicket, address: str) -> Sighting:
         # A tenant's DNS could name any of our machines.
-        if addresses.public(address, networks=self._gateway.settings.domains.networks) is not None:
+        if (
+            addresses.public(
+                address, networks=self._gateway.settings.section(DomainsConfig).networks
+            )
+            is not None
+        ):
             return Sighting(address, "not asked: a private address outside domains.networks")
         return await look(ticket, address)
 

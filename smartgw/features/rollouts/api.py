@@ -43,6 +43,7 @@ from smartgw.features.rollouts.rollout import (
     rollouts_in,
 )
 from smartgw.features.rollouts.service import Rollouts
+from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.strategy import Strategy, fitted
 from smartgw.features.rollouts.writes import (
     check_order,
@@ -172,7 +173,7 @@ class RolloutsApi:
         need(call.service.rights, Right.ROLLOUT)
         durable, rollouts = self._parts()
         self._gateway.watch.report_now()  # it may not have told yet that it is drained
-        least = max(strategy.approvals, self._gateway.settings.rollouts.approvals)
+        least = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
         strategy = strategy.model_copy(update={"approvals": least})
         limited_to = call.service.rights.tenants
         made: Rollout | None = None

@@ -27,6 +27,7 @@ from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.reports import Hearing, report_seconds
 from smartgw.features.rollouts.rollout import Rollout, rollout_in, under_way
+from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.writes import check_pins, check_required
 from smartgw.proxy.worker.drain import DrainController
 from smartgw.state.desired import Desired, StateChange, StateDifference
@@ -138,7 +139,9 @@ class Rollouts:
         yield by_label("smartgw_rollouts", "Rollouts under way.", "state", counts, kind="gauge")
 
     def _check_required(self, desired: Desired, change: StateChange) -> None:
-        check_required(desired, change, self._gateway.settings.rollouts.require_rollout)
+        check_required(
+            desired, change, self._gateway.settings.section(RolloutsConfig).require_rollout
+        )
 
     def _note(self, before: Rollout | None, rollout: Rollout | None) -> None:
         if rollout is not None and (before is None or _stage(before) != _stage(rollout)):

@@ -4,11 +4,14 @@ from typing import Literal
 
 from pydantic import Field
 
-from smartgw.base.settings.values import Section
+from smartgw.base.settings.values import FeatureSection
 
 
-class RolloutsConfig(Section):
+class RolloutsConfig(FeatureSection):
     """Review of changes. Give all gateways with a control API the same values."""
+
+    name = "rollouts"
+    after = "vault"
 
     require_rollout: tuple[Literal["apps", "rules", "plugins"], ...] = Field(
         default=(),
@@ -23,3 +26,6 @@ class RolloutsConfig(Section):
         description="How many others than its author must approve a rollout before it starts. A "
         "rollout may ask for more.",
     )
+
+
+SECTION = RolloutsConfig

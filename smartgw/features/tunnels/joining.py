@@ -16,6 +16,7 @@ from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.features.hosts.token_records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.tunnels.admission import not_enrolled, token_over
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import (
@@ -167,7 +168,7 @@ def _with_host(
 
 def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     """Return the apps that a joining host may register if they do not exist yet."""
-    if settings.apps == "registered" or settings.rollouts.require_rollout:
+    if settings.apps == "registered" or settings.section(RolloutsConfig).require_rollout:
         return []  # the operator has reserved that decision
     token = request.token
     # An ephemeral token has unlimited joins, so its patterns could create unlimited records.

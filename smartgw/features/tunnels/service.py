@@ -38,6 +38,7 @@ from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.routing.clusters.view import ClusterView
@@ -166,7 +167,9 @@ class HostTunnels:
         self._state = state
         self._pool = state.pool
         self.hosts = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
-        self._strangers = StrangerLimit(settings.tunnels.openings, settings.tunnels.failures)
+        self._strangers = StrangerLimit(
+            settings.section(TunnelsConfig).openings, settings.section(TunnelsConfig).failures
+        )
         self._opened = StrangerLimit(openings=_MAX_OPENED, failures=0)
         self._shares: dict[str, _TunnelShares] = {}
         self._verifier = HostVerifier(lambda: gateway.settings)
@@ -480,7 +483,7 @@ class HostTunnels:
 
     def _own_address(self) -> tuple[str, tuple[str, ...]]:
         settings = self._gateway.settings
-        listen, own = settings.listen, settings.tunnels
+        listen, own = settings.listen, settings.section(TunnelsConfig)
         if listen.links is not None:
             bound, port = split_host_port(listen.links)
             listed = sorted(self._gateway.view.gateway_names)
@@ -529,7 +532,9 @@ class HostTunnels:
     def _trust(self, asked: AskedOpening) -> TunnelTrust:
         gateway = self._gateway
         settings = gateway.settings
-        names = gateway.view.gateway_names.union(settings.hostnames, settings.tunnels.names)
+        names = gateway.view.gateway_names.union(
+            settings.hostnames, settings.section(TunnelsConfig).names
+        )
         return TunnelTrust(
             cluster=settings.cluster,
             names=names | _LOCAL_NAMES if asked.local else names,

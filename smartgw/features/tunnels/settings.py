@@ -6,9 +6,9 @@ from pydantic import AfterValidator, Field
 
 from smartgw.base.settings.values import (
     Count,
+    FeatureSection,
     FilePath,
     Limit,
-    Section,
     ValidatorUrl,
     refuse,
     shown,
@@ -38,8 +38,11 @@ def _url(value: str) -> str:
 Names = Annotated[tuple[Annotated[str, AfterValidator(_name)], ...], AfterValidator(unique)]
 
 
-class TunnelsConfig(Section):
+class TunnelsConfig(FeatureSection):
     """Hosts that dial the gateway because nobody can dial them."""
+
+    name = "tunnels"
+    after = "upstream"
 
     names: Names = Field(
         default=(),
@@ -79,3 +82,6 @@ class TunnelsConfig(Section):
         examples=["/etc/smartgw/verifier.token"],
         description="File with the gateway's token for `verifier`. It is read for each question.",
     )
+
+
+SECTION = TunnelsConfig

@@ -12,6 +12,7 @@ import aiohttp
 from smartgw.base.http_client import fetch
 from smartgw.base.settings.load import Settings
 from smartgw.features.tunnels.admission import not_enrolled
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim, VerifiedHosts
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
 from smartgw_hosts.protocol.ids import check_app_id
@@ -46,7 +47,7 @@ class HostVerifier:
     @property
     def is_set(self) -> bool:
         """Whether the settings name a verifier."""
-        return self._settings().tunnels.verifier is not None
+        return self._settings().section(TunnelsConfig).verifier is not None
 
     def enrolment(self, host_id: str) -> Enrolment | None:
         """Return the enrolment of a host that the verifier has confirmed, or None."""
@@ -101,7 +102,7 @@ class HostVerifier:
 
     async def _answer(self, claim: HostClaim) -> tuple[str, ...] | None:
         """Return the apps that a host may serve, None if it is denied. Raises _VerifierAway."""
-        own = self._settings().tunnels
+        own = self._settings().section(TunnelsConfig)
         asked = {
             "cluster": self._settings().cluster,
             "host": claim.host_id,

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from smartgw.base.errors import Reason
+from smartgw.base.jwks import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
 from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights, rights_of
-from smartgw.proxy.auth.jwks import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.consumer import (
     NO_ROLE,

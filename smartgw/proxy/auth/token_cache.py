@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.auth.jwks import NO_KEYS, KeysRefused, parse_keys
+from smartgw.base.jwks import NO_KEYS, KeysRefused, parse_keys
 from smartgw.proxy.auth.jwt import (
     Caller,
     Issuer,

@@ -23,8 +23,9 @@ from typing import Any, Final
 import yaml
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.load import load
 from smartgw.base.settings.values import split_host_port
+from smartgw.commands.config import load_config, settings_model
+from smartgw.features.dns.settings import DnsConfig
 from tests.support.gateway import seed_file
 from tests.support.paths import REPO
 from tests.support.tls import write_certificate
@@ -80,7 +81,7 @@ _QUANTITY: Final = {
 
 def schema() -> str:
     """Return values.schema.json."""
-    settings = _bare(Settings.model_json_schema())
+    settings = _bare(settings_model().model_json_schema())
     sections = settings.pop("$defs")
     for name, members in OF_THE_CHART.items():
         if not members:
@@ -158,7 +159,9 @@ def configuration(gateways: dict[str, Any]) -> Settings:
         Path(folder, "files/enrolment.toml").touch()
         write_certificate(Path(folder, "keys"))
         seed_file(Path(folder, "keys/cluster.seed"), "the cluster")
-        return load(None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()})
+        return load_config(
+            None, {k: re.sub('(^|")/', rf"\1{folder}/", v) for k, v in found.items()}
+        )
 
 
 def public_ports(
@@ -178,7 +181,7 @@ def public_ports(
             target.get("protocol"),
         )
         found.add((one["port"], one.get("protocol", "TCP")))
-    listen, dns = settings.listen, settings.dns.listen
+    listen, dns = settings.listen, settings.section(DnsConfig).listen
     addresses = {"TCP": filter(None, (*listen.http, *listen.https, listen.links, *dns)), "UDP": dns}
     assert found == {(split_host_port(at)[1], by) for by, some in addresses.items() for at in some}
     (lowest,) = pod["securityContext"]["sysctls"]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.proxy.auth.jwks import parse_keys
+from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
 from smartgw.proxy.log_line import Formatter
 from smartgw_hosts.http.chunked import ChunkedBody

@@ -26,11 +26,11 @@ from smartgw.base import readiness
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.readiness import Phase
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TokenFault
+from smartgw.commands.config import settings_model
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.sync.models import ChangeWrite
-from smartgw.control.workers.reload import FIXED
+from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import read_document
 from smartgw.features.hosts import cache_file as last_good
 from smartgw.features.tunnels import dialled
@@ -186,7 +186,7 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
         elif text.startswith(("[apps.", "[[rules.", "delete = ", "manager = ")):
             assert read_document(ChangeWrite(**tomllib.loads(text)), Reserved()).faults == []
         else:
-            Settings.model_validate(tomllib.loads(text))
+            settings_model().model_validate(tomllib.loads(text))
 
 
 # ---- commands ----
@@ -454,7 +454,7 @@ def test_phases_and_fixed_settings_are_described() -> None:
     """11.1: the phases of an end, and what a reload leaves as it is."""
     text = section("operations.md", "## End, reload, upgrade, drain")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
-    for place in FIXED:
+    for place in fixed_settings(settings_model()):
         name = ".".join(place)
         assert f"`{name}`" in text or f"`[{name}]`" in text, name
 
@@ -465,7 +465,7 @@ def test_settings_that_are_named_exist() -> None:
         name: {
             one.alias or key for key, one in getattr(field.annotation, "model_fields", {}).items()
         }
-        for name, field in Settings.model_fields.items()
+        for name, field in settings_model().model_fields.items()
     }
     for path in PAGES:
         for table, key in re.findall(r"`([a-z]+)\.([a-z_]+)(?: = [^`]+)?`", path.read_text()):

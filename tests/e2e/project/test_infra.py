@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.settings.load import load
 from smartgw.base.telemetry.problem import Severity
+from smartgw.commands.config import load_config
 from smartgw.commands.main import _parser
 from tests.e2e.drills import chart
 from tests.support.generate_docs import exposition
@@ -78,7 +78,7 @@ def composed(folder: Path) -> Settings:
         (folder / name).mkdir(parents=True)
     (folder / "secrets/enrolment.toml").touch()
     make_key(folder / "secrets/gw-1.nkey")
-    return load(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
+    return load_config(None, {k: re.sub("^/", f"{folder}/", v) for k, v in ENVIRONMENT.items()})
 
 
 def test_a_unit_waits_until_the_gateway_has_ended(tmp_path: Path) -> None:

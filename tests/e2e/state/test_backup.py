@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from smartgw.commands.config import load_config
 from smartgw.commands.main import main
-from smartgw.features.backup.cli.backup import load_settings
 from smartgw.features.backup.sources import from_gateway
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -200,7 +200,7 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
     saved = file.read_bytes()
     register(site.gateway, "newer")
     accounts, certificate = site.accounts(), site.certificate()
-    settings = load_settings(site.gateway.config)
+    settings = load_config(site.gateway.config, {})
     wait_until(lambda: app_key("newer") in from_gateway(BucketKind.STATE, settings).records)
     # The gateway must have seen the usage bucket to notice that it is gone.
     site.record_usage()

@@ -31,6 +31,7 @@ from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.records import CertificateRecord, certificate_key, root_key
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.wiring import OrderedCertificates
 from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
@@ -253,7 +254,7 @@ async def test_a_reload_updates_the_contact_address(
     gateway = await fleet.start(pebble)
     await gateway.certificate()
     accounts = gateway.orders.authorities.urls()
-    certs = gateway.settings.certs.model_copy(update={"contact": "ops@example.com"})
+    certs = gateway.settings.section(CertsConfig).model_copy(update={"contact": "ops@example.com"})
     gateway.settings = gateway.settings.model_copy(update={"certs": certs})
     gateway.orders.configure()
     await until(lambda: "sent certs.contact" in caplog.text)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.settings.load import load
+from smartgw.commands.config import load_config
 from smartgw.commands.demo.app import Counter
 from smartgw.commands.demo.authority import write_certificates
 from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan
@@ -40,7 +40,7 @@ def test_the_gateway_and_the_enrolment_take_what_is_written(tmp_path: Path) -> N
     write_certificates(tmp_path)
     for cluster in clusters:
         cluster.write_files(clusters)
-        settings = load(cluster.file("gateway.toml"), {})
+        settings = load_config(cluster.file("gateway.toml"), {})
         assert settings.cluster == cluster.cluster_id
         # 15.13: a plugin that is saved here needs no other setting.
         assert settings.plugins.dir == tmp_path / "plugins"
@@ -106,5 +106,5 @@ def test_a_demo_of_another_size_has_a_state_of_its_own(tmp_path: Path) -> None:
     for count in (3, 1):
         clusters = plan(count, 1, 0, tmp_path)
         clusters[0].write_files(clusters)
-        folders.add(load(clusters[0].file("gateway.toml"), {}).state.dir)
+        folders.add(load_config(clusters[0].file("gateway.toml"), {}).state.dir)
     assert len(folders) == 2

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.base.errors import ANSWERS
+from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.api_keys import ApiKey, id_in, judge_key
-from smartgw.proxy.auth.jwks import parse_keys
 from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, consumer_of, judge, refused
 from smartgw.proxy.auth.scopes import may_use
 from smartgw.routing.access_policy import OPEN, read_terms

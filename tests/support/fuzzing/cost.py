@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from smartgw.proxy.auth.jwks import KeySet
+from smartgw.base.jwks import KeySet
 from smartgw.proxy.auth.jwt import Issuer, Role, bearer, judge
 from smartgw.proxy.sticky import Callers, without_ours
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy

@@ -22,7 +22,7 @@ from smartgw.base.build import native
 if __name__ == "__main__":
     native.install()  # as `smartgw` does, before anything that may be compiled is imported
 
-from smartgw.proxy.auth.jwks import parse_keys
+from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs

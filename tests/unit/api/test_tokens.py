@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.base.jwks import KeysRefused, parse_keys
 from smartgw.proxy.auth import jwt as tokens
-from smartgw.proxy.auth.jwks import KeysRefused, parse_keys
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, judge
 
 NOW = 1_800_000_000.0

@@ -9,8 +9,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from smartgw.base.errors import Reason
+from smartgw.base.jwks import ALGORITHMS, KeysRefused, parse_keys
 from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights
-from smartgw.proxy.auth.jwks import ALGORITHMS, KeysRefused, parse_keys
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, consumer_of, judge
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.consumer import CallerRefusal

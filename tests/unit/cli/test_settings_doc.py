@@ -2,8 +2,8 @@
 
 import tomllib
 
-from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import Section
+from smartgw.commands.config import settings_model
 from smartgw.commands.settings_doc import page
 from tests.support.paths import REPO
 
@@ -16,7 +16,7 @@ def test_the_page_is_up_to_date() -> None:
 def test_every_setting_is_described() -> None:
     """11.5: each setting has a description, which the page shows."""
     shown = page()
-    for field in Settings.model_fields.values():
+    for field in settings_model().model_fields.values():
         kind = field.annotation
         inner = kind if isinstance(kind, type) and issubclass(kind, Section) else None
         for each in inner.model_fields.values() if inner else (field,):
@@ -27,4 +27,4 @@ def test_every_setting_is_described() -> None:
 def test_the_shortest_file_is_right() -> None:
     """11.5: the example at the top of the page is a configuration."""
     example = page().partition("```toml\n")[2].partition("```")[0]
-    assert Settings.model_validate(tomllib.loads(example)).cluster == "eu-1"
+    assert settings_model().model_validate(tomllib.loads(example)).cluster == "eu-1"

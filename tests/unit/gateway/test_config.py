@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from smartgw.base.settings.core import DiscoveryConfig
-from smartgw.base.settings.load import ConfigError, ConfigProblem, Settings, load
+from smartgw.base.settings.load import ConfigError, ConfigProblem
+from smartgw.commands.config import load_config, settings_model
 
 GOOD: dict[str, Any] = {
     "cluster": "eu-1",
@@ -49,7 +50,7 @@ def toml_value(value: object) -> str:
 def refused(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[ConfigProblem, ...]:
     """Return the problems that a configuration is refused with."""
     with pytest.raises(ConfigError) as caught:
-        load(path, env or {})
+        load_config(path, env or {})
     assert str(caught.value) == "\n".join(map(str, caught.value.problems))
     return caught.value.problems
 
@@ -59,7 +60,7 @@ def test_a_short_file_is_enough(tmp_path: Path) -> None:
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
     others = {"SMARTGW_ENDPOINT": "h:1", "SMARTGW_HOST_TO": "http://127.0.0.1:3000"}
-    found = load(file, {"HOME": "/", "SMARTGWX": "1", **others})
+    found = load_config(file, {"HOME": "/", "SMARTGWX": "1", **others})
     assert found.cluster == "eu-1"
     assert [str(network) for network in found.host_networks] == ["10.0.0.0/8", "fd00::/8"]
     assert found.listen.http == ("0.0.0.0:8080",)
@@ -72,7 +73,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
     """11.5: SMARTGW_SECTION__KEY wins; lists as JSON or with commas."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
-    found = load(
+    found = load_config(
         None,
         {
             "SMARTGW_CONFIG": str(file),
@@ -93,13 +94,13 @@ def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
     """11.5: also one that is off by default, or one of a few. The chart has no other way."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD))
-    found = load(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
+    found = load_config(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
     assert (found.limits.memory_mib, found.state.replicas) == (900, 3)
 
 
 def test_settings_are_frozen(tmp_path: Path) -> None:
     """11.5: nothing changes a setting after it was judged."""
-    found = Settings.model_validate(GOOD)
+    found = settings_model().model_validate(GOOD)
     with pytest.raises(ValidationError):
         found.cluster = "other"
     with pytest.raises(ValidationError):
@@ -111,7 +112,7 @@ def test_relative_paths_start_at_the_file(tmp_path: Path) -> None:
     (tmp_path / "hosts.toml").write_text("")
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(GOOD | {"trust": {"file": "hosts.toml"}}))
-    assert load(file, {}).trust.file == tmp_path / "hosts.toml"
+    assert load_config(file, {}).trust.file == tmp_path / "hosts.toml"
 
 
 BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
@@ -339,7 +340,7 @@ def test_seed_file_must_be_private(tmp_path: Path) -> None:
     assert "open to others" in problem.fault
     assert problem.remedy == f"run: chmod 600 '{seed}'"
     seed.chmod(0o600)
-    assert load(file, {}).bus.nkey_seed_file == seed
+    assert load_config(file, {}).bus.nkey_seed_file == seed
     seed.write_text(SEED[:-1])
     [problem] = refused(file)
     assert problem.fault.endswith("does not hold the seed of a NATS user")
@@ -387,7 +388,7 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=3),
     max_leaves=4,
 )
-KEYS = [(n, s) for n, f in Settings.model_fields.items()
+KEYS = [(n, s) for n, f in settings_model().model_fields.items()
         for s in (getattr(f.annotation, "model_fields", None) or [None])]  # fmt: skip
 KEY = st.sampled_from(KEYS) | st.tuples(st.text("ab.-\n\x1b", min_size=1, max_size=3), st.none())
 
@@ -413,7 +414,7 @@ def test_load_raises_nothing_but_config_errors(
     env = {"SMARTGW_" + "__".join(filter(None, key)).upper(): v for key, v in variables.items()}
     problems: tuple[ConfigProblem, ...] = ()
     try:
-        load(file, env)
+        load_config(file, env)
     except ConfigError as error:
         problems = error.problems
     for problem in problems:

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError
+from smartgw.commands.config import load_config
 from tests.support.tls import write_certificate
 
 BASE = 'cluster = "c"\nbase_domains = ["a.test"]\nhost_networks = ["10.0.0.0/8"]\n'
@@ -15,7 +16,7 @@ def faults(folder: Path, text: str) -> str:
     path = folder / "smartgw.toml"
     path.write_text(BASE + "[state]\nbucket = 'b'\n" + text)
     try:
-        load(path, {})
+        load_config(path, {})
     except ConfigError as error:
         return "\n".join(f"{one.key}: {one.fault}; {one.remedy}" for one in error.problems)
     return ""

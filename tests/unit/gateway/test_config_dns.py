@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError
+from smartgw.commands.config import load_config
 from smartgw.features.dns.settings import DnsConfig
 
 BASE = """\
@@ -48,6 +49,6 @@ def test_zones_are_served_where_they_are_kept(tmp_path: Path) -> None:
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'
     path.write_text(f'{BASE}[state]\nbucket = ""\n{served}')
     with pytest.raises(ConfigError, match=r"without state\.bucket there is no zone"):
-        load(path, {})
+        load_config(path, {})
     path.write_text(BASE + served)
-    assert load(path, {}).dns.listen == ("127.0.0.1:53",)
+    assert load_config(path, {}).section(DnsConfig).listen == ("127.0.0.1:53",)

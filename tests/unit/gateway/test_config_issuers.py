@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError
+from smartgw.commands.config import load_config
 
 HEAD = """\
 cluster = "eu-1"
@@ -33,7 +34,7 @@ def faults(folder: Path, text: str) -> list[str]:
     """The problems as lines, without the file's name."""
     path = written(folder, text)
     with pytest.raises(ConfigError) as caught:
-        load(path, {})
+        load_config(path, {})
     return [str(problem).removeprefix(f"{path}:") for problem in caught.value.problems]
 
 
@@ -51,7 +52,7 @@ issuer = "https://id.example"
 audience = "apps"
 jwks_url = "https://id.example/jwks"
 """
-    first, second = load(written(tmp_path, text), {}).auth.issuer
+    first, second = load_config(written(tmp_path, text), {}).auth.issuer
     assert (first.jwks_file, first.audience) == (tmp_path / "keys.json", "smartgw")
     assert first.roles == ("service", "session")
     assert (second.jwks_url, second.audience) == ("https://id.example/jwks", "apps")
@@ -61,7 +62,7 @@ jwks_url = "https://id.example/jwks"
 def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
     """11.5: a list of tables is JSON in a variable."""
     issuer = {"issuer": "i", "jwks_url": "http://127.0.0.1:9/jwks"}
-    found = load(written(tmp_path, ""), {"SMARTGW_AUTH__ISSUER": json.dumps([issuer])})
+    found = load_config(written(tmp_path, ""), {"SMARTGW_AUTH__ISSUER": json.dumps([issuer])})
     assert found.auth.issuer[0].jwks_url == "http://127.0.0.1:9/jwks"
 
 

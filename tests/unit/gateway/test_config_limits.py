@@ -7,7 +7,8 @@ import pytest
 from pydantic import ValidationError
 
 from smartgw.base.settings.limits import RatesConfig, StoreConfig
-from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError
+from smartgw.commands.config import load_config
 from smartgw.proxy.limits.redis_discovery import StoreAddress, store_places
 
 BASE = """\
@@ -82,12 +83,12 @@ def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
         'password_file = "store.password"\n'
     )
     with pytest.raises(ConfigError) as caught:
-        load(path, {})
+        load_config(path, {})
     (problem,) = caught.value.problems
     assert (problem.key, problem.line) == ("store.password_file", 8)
     assert "chmod 600" in problem.remedy
     secret.chmod(0o600)
-    settings = load(path, {})
+    settings = load_config(path, {})
     places = store_places(settings)
     assert places is not None
     assert (places.username, places.password, places.database) == ("smartgw", "correct horse", 3)
@@ -111,7 +112,7 @@ def test_what_a_server_becomes(
     """6.6: addresses of every form, with TLS and without."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[store]\nservers = ["{server}"]\n')
-    places = store_places(load(path, {}))
+    places = store_places(load_config(path, {}))
     assert places is not None
     assert places.addresses == (address,)
     assert (places.tls is not None) == tls
@@ -121,7 +122,7 @@ def test_without_servers_there_is_no_store(tmp_path: Path) -> None:
     """6.6: one process counts in memory."""
     path = tmp_path / "smartgw.toml"
     path.write_text(BASE)
-    assert store_places(load(path, {})) is None
+    assert store_places(load_config(path, {})) is None
 
 
 def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:
@@ -129,9 +130,9 @@ def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[store]\nservers = ["valkey://me:hunter2@10.0.0.5:6379"]\n')
     with pytest.raises(ConfigError) as caught:
-        load(path, {})
+        load_config(path, {})
     assert "hunter2" not in str(caught.value)
     path.write_text(f'{BASE}[store]\nservers = "valkey://me:hunter2@10.0.0.5:6379"\n')
     with pytest.raises(ConfigError) as caught:
-        load(path, {})
+        load_config(path, {})
     assert "hunter2" not in str(caught.value)

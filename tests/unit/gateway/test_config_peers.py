@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from smartgw.base.settings.load import ConfigError, load
+from smartgw.base.settings.load import ConfigError
 from smartgw.base.settings.peers import PeersConfig
+from smartgw.commands.config import load_config
 from smartgw_hosts import keyfile
 
 BASE = """\
@@ -66,14 +67,14 @@ def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[peers]\nfile = "clusters.json"\n')
     with pytest.raises(ConfigError) as caught:
-        load(path, {})
+        load_config(path, {})
     (problem,) = caught.value.problems
     assert problem.key == "peers"
     assert problem.line == 5
     assert "smartgw keygen" in problem.remedy
     keyfile.generate(tmp_path / "cluster.seed")
     path.write_text(f'{path.read_text()}[identity]\nseed_file = "cluster.seed"\n')
-    settings = load(path, {})
+    settings = load_config(path, {})
     assert settings.peers.file == tmp_path / "clusters.json"
 
 
@@ -85,7 +86,7 @@ def test_a_gateway_starts_without_its_directory(tmp_path: Path) -> None:
     path = tmp_path / "smartgw.toml"
     identity = '[identity]\nseed_file = "cluster.seed"\n'
     path.write_text(f'{BASE}{identity}[peers]\nfile = "clusters.json"\n')
-    load(path, {})
+    load_config(path, {})
     (tmp_path / "clusters.json").mkdir()
     with pytest.raises(ConfigError, match="is not a file"):
-        load(path, {})
+        load_config(path, {})

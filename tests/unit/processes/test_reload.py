@@ -5,11 +5,12 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.load import Settings
+from smartgw.commands.config import settings_model
 from smartgw.control.workers.reload import merge
 
 
 def settings(**changes: Any) -> Settings:
-    return Settings.model_validate(
+    return settings_model().model_validate(
         {
             "cluster": "eu-1",
             "gateway": "g1",
@@ -31,14 +32,14 @@ def settings(**changes: Any) -> Settings:
         ({"log": {"access": "off", "level": "debug"}}, ("log.access",)),
         ({"processes": {"workers": 2, "drain": 3}}, ("processes.workers",)),
         ({"discovery": {"heartbeat": 1, "missed": 9}}, ("discovery.heartbeat", "discovery.missed")),
+        ({"dns": {"rate": 1}, "tunnels": {"streams": 1}}, ("dns.rate",)),
     ],
 )
 def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str, ...]) -> None:
     """11.1: SIGHUP changes what needs no new sockets, and names the rest."""
     current, wanted = settings(), settings(**changes)
-    values, found = merge(current.model_dump(), wanted.model_dump())
+    merged, found = merge(current, wanted)
     assert found == kept
-    merged = Settings.model_validate(values)
     assert merged.deadlines == wanted.deadlines
     assert merged.base_domains == wanted.base_domains
     assert merged.log.level == wanted.log.level

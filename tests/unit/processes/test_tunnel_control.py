@@ -18,6 +18,7 @@ from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
 from smartgw.features.tunnels import service as tunnel_control
 from smartgw.features.tunnels.joining import app_url
 from smartgw.features.tunnels.service import HostTunnels
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.routing.access_policy import AppTerms, read_terms
@@ -144,7 +145,9 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
 
     monkeypatch.setattr(HostVerifier, "_answer", answer)
     gateway = Gateway(tmp_path, "enrolment")
-    tunnels = gateway.settings.tunnels.model_copy(update={"verifier": "https://platform.test/"})
+    tunnels = gateway.settings.section(TunnelsConfig).model_copy(
+        update={"verifier": "https://platform.test/"}
+    )
     gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.hosts.boots[HOST] = 2

@@ -52,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
         if args.verify:
             backup = read_backup(args.file)
         else:
-            settings = load_settings(args.config)
+            settings = load_settings(args)
             keys = local_keys(settings)
             backup = with_nats(settings, lambda client: from_nats(client, settings))
             write_backup(args.file, backup)
@@ -86,14 +86,14 @@ def _print_keys(backup: "Backup", local: dict[str, Path] | None) -> None:
         print(f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})")
 
 
-def load_settings(config: Path | None) -> "Settings":
+def load_settings(args: argparse.Namespace) -> "Settings":
     """Load the settings of a gateway that uses the buckets. Raises CommandError."""
-    from smartgw.base.settings.load import FILE_VARIABLE, ConfigError, load
+    from smartgw.base.settings.load import FILE_VARIABLE, ConfigError
 
     try:
-        settings = load(config, os.environ)
+        settings: Settings = args.load_config(args.config)
     except ConfigError as error:
-        if config is None and not os.environ.get(FILE_VARIABLE):
+        if args.config is None and not os.environ.get(FILE_VARIABLE):
             raise CommandError(
                 f"name the gateway's configuration file with --config FILE or ${FILE_VARIABLE}"
             ) from None

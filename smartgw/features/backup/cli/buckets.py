@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
             )
         return buckets
 
-    buckets = with_nats(load_settings(args.config), describe)
+    buckets = with_nats(load_settings(args), describe)
     if args.json:
         print(json.dumps({"buckets": buckets}))
         return 0

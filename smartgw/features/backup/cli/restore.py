@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         backup = None if args.file is None else read_backup(args.file)
     except BackupError as error:
         raise CommandError(str(error)) from None
-    settings = load_settings(args.config)
+    settings = load_settings(args)
     report = with_nats(settings, lambda client: _restore(client, settings, backup, args))
     if args.json:
         print(json.dumps(report))

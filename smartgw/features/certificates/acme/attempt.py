@@ -17,9 +17,11 @@ from smartgw.features.certificates.acme.order_lease import HeldOrder, NotOrdered
 from smartgw.features.certificates.acme.preflight import OwnLook
 from smartgw.features.certificates.acme.propagation import Witnesses
 from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site
 from smartgw.features.domains.names import is_wildcard
 from smartgw.features.domains.proofs import ProofFault
+from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.interface import StateUnavailable
 from smartgw_certs.account import AuthorityFacts, ChallengeProof, OrderFailed, OrderWanted
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
@@ -106,7 +108,7 @@ class Orderer:
         wanted = OrderWanted(
             site.names,
             ways,
-            self._settings().certs.profile or "",
+            self._settings().section(CertsConfig).profile or "",
             before.id if before.issued is not None and before.authority == authority else "",
         )
         loop = asyncio.get_running_loop()
@@ -200,7 +202,7 @@ class Orderer:
             return fault
         # Other clusters look now: earlier, the answer would not be at every gateway yet.
         await order.write(replace(order.record, looking=True))
-        clusters = self._settings().domains.clusters or 2
+        clusters = self._settings().section(DomainsConfig).clusters or 2
         return await self._witnesses.fault_elsewhere(token, clusters - 1)
 
     # ---- the order ----

@@ -14,6 +14,7 @@ from smartgw.base.settings.load import Settings
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.records import ACCOUNT, decode, encode, root_key
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.side_bucket import RecordBucket
@@ -53,7 +54,7 @@ class Authorities:
 
     def names(self, name: str) -> tuple[str, ...]:
         """Return the authorities that may sign for a hostname, in order of preference."""
-        named, top = self._settings().certs.authorities, name.rpartition(".")[2]
+        named, top = self._settings().section(CertsConfig).authorities, name.rpartition(".")[2]
         public = all(authority in KNOWN or authority == LOCAL for authority in named)
         # An authority within a company may sign any name that leads to more than one machine.
         return (LOCAL,) if top == "localhost" or (public and top in _UNSIGNED) else named
@@ -66,9 +67,9 @@ class Authorities:
             self._account_key = key[0]
             self._accounts.clear()
         account = self._accounts.get(authority)
-        if account is None or account.contact != self._settings().certs.contact:
+        if account is None or account.contact != self._settings().section(CertsConfig).contact:
             url = KNOWN.get(authority, authority)
-            certs = self._settings().certs
+            certs = self._settings().section(CertsConfig)
             named = (one for one in certs.external_accounts if one.authority == authority)
             external = next(
                 (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
@@ -88,7 +89,7 @@ class Authorities:
         """Create the accounts with all authorities, because CAA records may have to name them
         before an order, and bring their contact addresses up to date.
         """
-        authorities = self._settings().certs.authorities
+        authorities = self._settings().section(CertsConfig).authorities
         await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
 
     async def _register(self, authority: str) -> None:

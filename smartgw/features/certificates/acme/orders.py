@@ -41,6 +41,7 @@ from smartgw.features.certificates.records import (
     name_of,
 )
 from smartgw.features.certificates.rotation import KeyRotation
+from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site, TenantSites, is_retired, own_sites
 from smartgw.features.domains.names import WILDCARD
 from smartgw.features.domains.scheduler import LookTurns
@@ -301,7 +302,7 @@ class CertificateOrders:
             self._caught_up = self._caught_up or (self._bucket.loaded and not self._backlog)
             followed = self._caught_up and self._bucket.loaded and not self._bucket.fault
             if followed and now >= self._pauses.get(_PLATFORM, _NO_PAUSE).until:
-                contact = self._settings().certs.contact
+                contact = self._settings().section(CertsConfig).contact
                 if self._registering is None or contact != self._registered_contact:
                     if self._registering is not None:
                         self._registering.cancel()
@@ -390,7 +391,7 @@ class CertificateOrders:
             written=known.written if held and known is not None else None,
         )
         others = [*self._brought(), *self._above(name)]
-        on = site.app_id is None or self._settings().certs.domains
+        on = site.app_id is None or self._settings().section(CertsConfig).domains
         if (obstacle := unwanted(wanted, now, on=on, others=others)) is not None:
             self._obstacles[name] = obstacle.value
             return AGAIN if obstacle in (Obstacle.NOT_YET, Obstacle.BUSY) else COVERED

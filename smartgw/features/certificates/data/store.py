@@ -16,7 +16,7 @@ from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.features.certificates.data.files import POLL_SECONDS, FollowedCertificates
-from smartgw.features.certificates.settings import CertificateFiles
+from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.features.probes.findings import fingerprint
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.proxy import Proxy
@@ -40,7 +40,7 @@ class Https:
     """
 
     def __init__(self, settings: Settings, listening: Listener, proxy: Proxy) -> None:
-        self._files = settings.certs.files
+        self._files = settings.section(CertsConfig).files
         self._followed = _read(self._files)
         self._certificates = ServerCertificates(
             settings.base_domains[0],
@@ -54,8 +54,8 @@ class Https:
         self._use()
         self._task: asyncio.Task[None] | None = None
         self.server = HttpsServer(listening, self._certificates)
-        self.server.hsts = settings.certs.hsts
-        self._rules = HttpsRules(settings, self._certificates.has_valid)
+        self._rules = HttpsRules(self._certificates.has_valid)
+        self.configure(settings)
         proxy.filters.serve_https(self._rules)
 
     def start(self) -> None:
@@ -71,9 +71,12 @@ class Https:
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new connections. Other certificate files follow within a second."""
-        self.server.hsts = settings.certs.hsts
+        certs = settings.section(CertsConfig)
+        port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
+        self._rules.configure(redirect=certs.redirect, port=port)
+        self.server.hsts = certs.hsts
         self._certificates.base_domain = settings.base_domains[0]
-        self._files = settings.certs.files
+        self._files = certs.files
 
     def serve(self, records: Path, changes: Mapping[str, PendingOrder | None]) -> None:
         """Serve the gateways' own certificates in the file `records`.

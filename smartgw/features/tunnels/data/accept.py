@@ -12,6 +12,7 @@ from smartgw.base.client_key import caller_of
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.telemetry.labels import TunnelEnd
+from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import (
@@ -151,7 +152,7 @@ class Tunnels:
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new tunnels."""
-        self._most = settings.tunnels.streams
+        self._most = settings.section(TunnelsConfig).streams
 
     def follow(self, places: Sequence[TunnelPlace]) -> None:
         """Tell all hosts which places there are, and the cluster's keys."""

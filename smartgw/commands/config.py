@@ -1,0 +1,29 @@
+"""Loads a gateway's configuration file, with the sections of all features.
+
+The sections are found by file name instead of through `app.FEATURES`, because importing the
+features themselves would make `smartgw check` several times slower.
+"""
+
+import importlib
+import importlib.util
+import pkgutil
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+
+from smartgw import features
+from smartgw.base.settings.core import Settings, compose
+from smartgw.base.settings.load import load
+
+
+@cache
+def settings_model() -> type[Settings]:
+    """Return the model of the whole file, with the `SECTION` of each feature's `settings.py`."""
+    packages = pkgutil.iter_modules(features.__path__, f"{features.__name__}.")
+    names = filter(importlib.util.find_spec, (f"{package.name}.settings" for package in packages))
+    return compose(importlib.import_module(name).SECTION for name in names)
+
+
+def load_config(path: Path | None, env: Mapping[str, str], *, thorough: bool = False) -> Settings:
+    """Return the settings of a file and the environment. See `load` for arguments and errors."""
+    return load(settings_model(), path, env, thorough=thorough)
