@@ -88,6 +88,7 @@ from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
 from smartgw.state import predecessor
 from smartgw.state.bus import outage
 from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.kinds import register_kinds
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.service import FollowedState, SharedState, reserved
 from smartgw.state.store import Store
@@ -133,6 +134,11 @@ _RETURN_SECONDS = 15.0
 _log = logging.getLogger(__name__)
 
 
+def load_kinds() -> None:
+    """Register the record kinds of all features. Call it before reading or writing any record."""
+    register_kinds(kind for feature in FEATURES for kind in feature.kinds)
+
+
 class SmartGateway:
     """One gateway. Create, `start` and `stop` it in the same event loop.
 
@@ -144,6 +150,7 @@ class SmartGateway:
     def __init__(
         self, settings: Settings, *, activated: Sequence[Bound] = (), as_json: bool = False
     ) -> None:
+        load_kinds()
         self.settings = settings
         self.started_at = time.time()
         self.leaving = DrainController(settings.processes, self._order, self._connections)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from smartgw.app import load_kinds
 from tests.support import nursery
 
 pytest_plugins = [
@@ -34,6 +35,7 @@ settings.register_profile(
 settings.register_profile("thorough", settings.get_profile("smartgw"), max_examples=1_000)
 settings.register_profile("longest", settings.get_profile("smartgw"), max_examples=10_000)
 settings.load_profile("smartgw")
+load_kinds()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault, ProblemType
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.state.kinds import Kind
 
 
 class Feature:
@@ -13,6 +14,9 @@ class Feature:
 
     Every member has a default, so a feature defines only what it needs.
     """
+
+    kinds: ClassVar[Sequence[Kind[Any]]] = ()
+    """The kinds of records that the feature keeps in the shared state."""
 
     problems: ClassVar[Sequence[ProblemType]] = ()
     """The problem types that the feature can report."""

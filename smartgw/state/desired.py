@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key, deployments_in, names_in
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RULES,
@@ -29,32 +30,23 @@ from smartgw.features.dns.records import INVENTORY_ORIGIN, ZoneHead, ZonePart, o
 from smartgw.features.domains.names import WILDCARD, wildcard_of
 from smartgw.features.domains.records import (
     DOMAINS,
+    PROBERS,
     DomainClaim,
     DomainProber,
     domain_key,
     prober_key,
 )
-from smartgw.features.hosts.drain_records import DRAINS, HostDrain
+from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.keys.records import key_key
-from smartgw.features.rollouts.records import RolloutPiece
-from smartgw.features.tenants.records import GatewayApart, Tenant, tenant_key
+from smartgw.features.remote.records import GatewayApart
+from smartgw.features.rollouts.records import ROLLOUTS, RolloutPiece
+from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.disk.checksums import Checksums
-from smartgw.state.kinds import (
-    App,
-    Record,
-    RecordKind,
-    Unreadable,
-    app_key,
-    app_of_key,
-    decode,
-    deployments_in,
-    encode,
-    names_in,
-)
+from smartgw.state.kinds import Record, Unreadable, decode, encode
 from smartgw_hosts.protocol.enrolment import Enrolment
 
 R = TypeVar("R", bound=Record)
@@ -64,9 +56,9 @@ StateChange = Mapping[str, Record | None]
 _DIGEST_BYTES: Final = 16
 _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
 _DOMAIN_KEYS: Final = f"{DOMAINS}."
-_CLAIMING: Final = (f"{RecordKind.APPS}.", _DOMAIN_KEYS)
+_CLAIMING: Final = (f"{APPS}.", _DOMAIN_KEYS)
 """What the keys of records begin with that claim names."""
-UNVERSIONED: Final = (f"{RecordKind.PROBERS}.", f"{RecordKind.ROLLOUTS}.")
+UNVERSIONED: Final = (f"{PROBERS}.", f"{ROLLOUTS}.")
 """What the keys of records begin with that are the gateways' own notes. No version counts them."""
 _NO_APPS: Final[frozenset[str]] = frozenset()
 _ENCODED: Final = b"~"

@@ -1,160 +1,27 @@
-"""The records of the shared state: apps, rules, enrolments, zones (1.4, 3.3, 3.4, 8.6, 15.1).
+"""The kinds of records in the shared state, and their stored form (contract 7.5).
 
-A record is strict JSON in canonical form, so that all gateways read it in the same way.
+Each feature declares its kinds in `Feature.kinds`. A record is stored as strict JSON in canonical
+form, so that all gateways read it the same way.
 """
 
 import json
-import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass, replace
-from enum import StrEnum
-from operator import lt
-from typing import Any, Final, cast
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-from smartgw.base.hostnames import (
-    are_hostnames,
-    canonical_hostname,
-    canonical_label,
-    canonical_origin,
-    is_hostname,
-    is_label,
-    is_origin,
-)
-from smartgw.base.reserved_names import default_label
-from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret
-from smartgw.features.apps.rule_records import (
-    PLATFORM,
-    RULE_PARTS,
-    RULES,
-    RulesHead,
-    RulesPart,
-    ruled_app,
-    rules_key,
-    rules_members,
-    rules_of,
-    rules_part_key,
-    rules_part_of,
-)
-from smartgw.features.dns.records import (
-    HEADS,
-    PARTS,
-    SIGNED,
-    ZoneHead,
-    ZonePart,
-    head_key,
-    head_members,
-    head_of,
-    is_inventory,
-    origin_of_key,
-    part_key,
-    part_members,
-    part_of,
-)
-from smartgw.features.domains.records import (
-    DOMAINS,
-    PROBERS,
-    DomainClaim,
-    DomainProber,
-    claim_members,
-    claim_of,
-    domain_key,
-    prober_key,
-    prober_members,
-    prober_of,
-)
-from smartgw.features.hosts.drain_records import DRAINS, HostDrain, read_drain
-from smartgw.features.hosts.token_records import TOKENS, token_key, token_members, token_of
-from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.features.keys.records import KEYS, key_key, key_members, key_of_members
-from smartgw.features.rollouts.records import (
-    ROLLOUTS,
-    RolloutPiece,
-    piece_key,
-    piece_members,
-    piece_of,
-)
-from smartgw.features.tenants.records import (
-    GATEWAYS,
-    TENANTS,
-    GatewayApart,
-    Tenant,
-    read_gateway,
-    read_secret,
-    read_tenant,
-    tenant_members,
-)
-from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms, read_terms, write_terms
-from smartgw.routing.policy import (
-    DEFAULT_POLICY,
-    AppPolicy,
-    AppState,
-    Sticky,
-    read_sticky,
-    write_sticky,
-)
-from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.zone_storage import MOST_PLACES
-from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
-from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import check_members, parse_object
+from smartgw_hosts.protocol.strict_json import parse_object
 
 VERSION: Final = 2
-"""The highest that this gateway reads."""
-WITH_TERMS: Final = 2
-"""That of an app with terms. Gateways that know only the first version must not serve it."""
+"""The highest format version that this gateway reads."""
 MAX_BYTES: Final = 60_000
-"""Of one record: with its headers below the 64 KiB that the bus takes."""
-MAX_VALUES: Final = 2 * MOST_PLACES
-"""Of one record about, which is read while requests wait."""
-MAX_HOSTNAMES: Final = 1_000
-MAX_ORIGINS: Final = 100
-MAX_LABELS: Final = 64
-MAX_PATTERNS: Final = 1_000
-LIMITS: Final = range(1, 1_000_001)
-"""Requests of one caller in 60 s that an app may allow."""
-DEADLINES: Final = range(1, 3_601)
-"""Seconds that an app may take to answer, and between two parts of an answer."""
+"""The size limit of a record. With its headers, it stays below the 64 KiB that NATS accepts."""
+MAX_VALUES: Final = 4096
+"""The approximate limit on JSON values in a record, which is parsed while requests wait."""
 
-_LABEL_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?\Z")
-_LABEL_VALUE_CHARACTERS = 256
-_APP_MEMBERS = frozenset(
-    ("v", "app_id", "label", "hostnames", "state", "origins", "own_cors", "limit", "labels")
-)
-_DEADLINES = frozenset(("head", "gap"))
-_ENROLMENT_MEMBERS = frozenset(("v", "host_id", "key", "cluster", "apps", "expires"))
-
-
-class RecordKind(StrEnum):
-    """The kind of a record, which is the first word of its key."""
-
-    APPS = "apps"
-    ENROLMENTS = "enrolments"
-    ZONES = HEADS
-    ZONE_PARTS = PARTS
-    DOMAINS = DOMAINS
-    PROBERS = PROBERS
-    RULES = RULES
-    RULE_PARTS = RULE_PARTS
-    TOKENS = TOKENS
-    KEYS = KEYS
-    ROLLOUTS = ROLLOUTS
-    TENANTS = TENANTS
-    SECRETS = SECRETS
-    GATEWAYS = GATEWAYS
-    DRAINS = DRAINS
-
-
-_NOUNS: Final[Mapping[str, str]] = {
-    RecordKind.TOKENS: "enrolment token",
-    RecordKind.KEYS: "API key",
-    RecordKind.TENANTS: "tenant",
-    RecordKind.SECRETS: "secret",
-    RecordKind.GATEWAYS: "gateway",
-    RecordKind.DRAINS: "drain of host",
-}
+Record: TypeAlias = object
+"""An immutable value whose class is the `model` of a `Kind`."""
+R = TypeVar("R")
 
 
 class Unreadable(ValueError):
@@ -165,334 +32,111 @@ class Unreadable(ValueError):
         self.newer = newer
 
 
-@dataclass(frozen=True, slots=True)
-class App:
-    """A registered app. `register` creates it from the values of a request.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Kind(Generic[R]):
+    """Tells the shared state how to handle one class of records.
 
     Attributes:
-        label: label below every base domain. None: the app id, if that is a lower-case DNS label
-            (contract 3.3).
-        hostnames: other hostnames, as sorted A-labels in lower case.
-        origins: sorted origins that may read its responses (contract 3.9).
-        own_cors: the app answers preflights itself.
-        limit: requests of one caller in 60 s, None for the gateway's default (contract 6.1).
-        labels: the platform's own keys and values, sorted by key. They have no effect.
-        head, gap: deadlines in seconds, None for the gateway's defaults (contract 5.1, 3.11).
-        sticky: settings of sticky sessions, None without them (contract 3.7).
-        plain_http: plain HTTP is not redirected to HTTPS (contract 9.4).
-        tenant: the app's tenant, or None. Domains can move between apps of one tenant.
-        terms: who may call the app, and what that costs. None: anyone may, without a budget.
+        prefix: The first word of the keys, such as `apps`.
+        model: The class of the records.
+        key: Returns the key of a record.
+        read: Parses the stored JSON fields, which include the version `v`. Raises ValueError.
+        write: Returns the JSON fields to store, without `v`.
+        version: The highest format version of this kind that the gateway reads.
+        version_of: Returns the format version that is needed to read a record.
+        describe: Turns the part of a key after the prefix into text for people. If it is None or
+            raises ValueError, the key is shown.
     """
 
-    app_id: str
-    label: str | None = None
-    hostnames: tuple[str, ...] = ()
-    state: AppState = AppState.ACTIVE
-    origins: tuple[str, ...] = ()
-    own_cors: bool = False
-    limit: int | None = None
-    labels: tuple[tuple[str, str], ...] = ()
-    head: int | None = None
-    gap: int | None = None
-    sticky: Sticky | None = None
-    plain_http: bool = False
-    tenant: str | None = None
-    terms: AppTerms | None = None
-
-    @property
-    def belongs_to(self) -> str:
-        """Its tenant, which is `default` if it names none (contract 16.16)."""
-        return self.tenant or DEFAULT_TENANT
-
-    @property
-    def follows_catalogs(self) -> bool:
-        """Whether deploying the app closes it. A catalog has keys and budgets of its own."""
-        return self.terms is None or not (self.terms.public or self.terms.catalogue)
-
-    def as_internal(self) -> "App":
-        """Return the same app with the exposure `internal`."""
-        return replace(self, terms=replace(self.terms or OPEN, internal=True, public=False))
-
-    @property
-    def served_label(self) -> str | None:
-        """The label that it claims, its own or the default, or None."""
-        return self.label if self.label is not None else default_label(self.app_id)
-
-    @property
-    def claims(self) -> tuple[str, ...]:
-        """The unique names of the app: its label, which has no dot, and its hostnames."""
-        label = self.served_label
-        return self.hostnames if label is None else (label, *self.hostnames)
-
-    @property
-    def policy(self) -> AppPolicy:
-        """The routing policy of the app."""
-        decided = self.origins or self.own_cors or self.limit or self.head or self.gap
-        more = self.sticky is not None or self.plain_http or self.terms is not None
-        if self.state is AppState.ACTIVE and not decided and not more:
-            return DEFAULT_POLICY
-        origins = frozenset(origin.encode() for origin in self.origins)
-        head, gap = self.head, self.gap
-        if self.terms is not None and self.terms.llm is not None:
-            head, gap = head or LLM_HEAD, gap or LLM_GAP
-        return AppPolicy(
-            self.state,
-            origins,
-            self.own_cors,
-            self.limit,
-            head,
-            gap,
-            self.sticky,
-            self.plain_http,
-            rules=None,
-            terms=self.terms,
-        )
+    prefix: str
+    model: type[R]
+    key: Callable[[R], str]
+    read: Callable[[Mapping[str, Any]], R]
+    write: Callable[[R], Mapping[str, Any]]
+    version: int = 1
+    version_of: Callable[[R], int] = lambda _: 1
+    describe: Callable[[str], str] | None = None
 
 
-Record = (
-    App
-    | Enrolment
-    | EnrolmentToken
-    | ZoneHead
-    | ZonePart
-    | DomainClaim
-    | DomainProber
-    | RulesHead
-    | RulesPart
-    | ApiKey
-    | RolloutPiece
-    | Tenant
-    | Secret
-    | GatewayApart
-    | HostDrain
-)
+_UNKNOWN: Final = Kind(prefix="", model=object, key=str, read=dict, write=vars)
+"""Supplies the defaults for keys that a newer version has written."""
+_BY_PREFIX: Final[dict[str, Kind[Any]]] = {}
+_BY_MODEL: Final[dict[type, Kind[Any]]] = {}
 
 
-def register(
-    *,
-    app_id: str,
-    label: str | None = None,
-    hostnames: Iterable[str] = (),
-    state: str = AppState.ACTIVE,
-    origins: Iterable[str] = (),
-    own_cors: bool = False,
-    limit: int | None = None,
-    labels: Mapping[str, str] | None = None,
-    head: int | None = None,
-    gap: int | None = None,
-    sticky: object = None,
-    plain_http: bool = False,
-    tenant: str | None = None,
-    terms: AppTerms | None = None,
-) -> App:
-    """Return an app in canonical form. `sticky` is its JSON value.
+def register_kinds(kinds: Iterable[Kind[Any]]) -> None:
+    """Register the kinds of all features at once. `app.load_kinds` calls this.
 
-    Raises ValueError; the API has checked each value before.
+    Raises:
+        ValueError: Two kinds have the same prefix or model.
     """
-    return App(
-        app_id,
-        label=None if label is None else canonical_label(label),
-        hostnames=tuple(sorted(set(map(canonical_hostname, hostnames)))),
-        state=AppState(state),
-        origins=tuple(sorted(set(map(canonical_origin, origins)))),
-        own_cors=own_cors,
-        limit=limit,
-        labels=tuple(sorted((labels or {}).items())),
-        head=head,
-        gap=gap,
-        sticky=read_sticky(sticky),
-        plain_http=plain_http,
-        tenant=tenant,
-        terms=terms,
-    )
+    for kind in kinds:
+        by_prefix = _BY_PREFIX.setdefault(kind.prefix, kind)
+        if by_prefix is not kind or _BY_MODEL.setdefault(kind.model, kind) is not kind:
+            raise ValueError(f"the prefix or model of the record kind {kind.prefix} is taken")
 
 
-def check_label_key(name: str) -> None:
-    """Raise ValueError for an invalid key of a label."""
-    if not _LABEL_KEY.match(name):
-        raise ValueError("a label's key must be 1 to 63 letters, digits and . _ / - within")
+def all_kinds() -> Iterable[Kind[Any]]:
+    """Return the registered kinds.
+
+    Raises:
+        RuntimeError: None are registered. Treating every record as unreadable would lose data.
+    """
+    if not _BY_PREFIX:
+        raise RuntimeError("no record kinds are registered: call smartgw.app.load_kinds() first")
+    return _BY_PREFIX.values()
 
 
-def check_label_value(value: object) -> None:
-    """Raise ValueError for an invalid value of a label."""
-    if not isinstance(value, str) or len(value) > _LABEL_VALUE_CHARACTERS:
-        raise ValueError(f"a label's value must be text of {_LABEL_VALUE_CHARACTERS} at most")
-    if not value.isprintable():
-        raise ValueError("a label's value must be printable")
+def kind_of(key: str) -> str:
+    """Return the prefix of a key. It may belong to no known kind."""
+    return key.partition(".")[0]
 
 
-# ---- the form in the store ----
+def kind_at(key: str) -> Kind[Any]:
+    """Return the kind of the record under a key. An unknown kind has only the defaults."""
+    kind = _BY_PREFIX.get(key.partition(".")[0])
+    if kind is None:
+        all_kinds()
+    return kind or _UNKNOWN
+
+
+def kind_for(record: Record) -> Kind[Any]:
+    """Return the kind of a record."""
+    kind = _BY_MODEL.get(type(record))
+    if kind is None:
+        all_kinds()
+        raise TypeError(f"{type(record).__name__} is not the model of any Feature.kinds")
+    return kind
 
 
 def key_of(record: Record) -> str:
     """Return the key of a record."""
-    match record:
-        case App():
-            return app_key(record.app_id)
-        case Enrolment():
-            return enrolment_key(record.cluster, record.host_id)
-        case EnrolmentToken():
-            return token_key(record.cluster, record.token_id)
-        case ZoneHead():
-            return head_key(record.origin)
-        case ZonePart():
-            return part_key(record.origin, record.name)
-        case DomainClaim():
-            return domain_key(record.domain, record.app_id)
-        case DomainProber():
-            return prober_key(record.cluster, record.gateway)
-        case RulesHead():
-            return rules_key(record.app_id)
-        case RulesPart():
-            return rules_part_key(record.app_id, record.name)
-        case ApiKey():
-            return key_key(record.key_id)
-        case RolloutPiece():
-            return piece_key(record.rollout_id, record.number)
-        case Tenant() | Secret() | GatewayApart() | HostDrain():
-            return record.key
-
-
-def kind_of(key: str) -> str:
-    """Return the kind of the record under a key. It may be no `RecordKind`."""
-    return key.partition(".")[0]
+    return kind_for(record).key(record)
 
 
 def form_of(record: Record) -> int:
-    """Return the version of the form that a gateway must know to read a record."""
-    if isinstance(record, ZoneHead) and record.signing is not None:
-        return SIGNED
-    return WITH_TERMS if isinstance(record, App) and record.terms is not None else 1
+    """Return the format version that a gateway must know to read a record."""
+    return kind_for(record).version_of(record)
 
 
-def app_key(app_id: str) -> str:
-    """Return the key of an app: its id in hex, because NATS subjects allow few characters.
-
-    Keys sort like the bytes of the ids.
-    """
-    return f"{RecordKind.APPS}.{app_id.encode().hex()}"
-
-
-def app_of_key(key: str) -> str | None:
-    """Return the app of a key from `app_key`, or None for any other key."""
-    kind, _, name = key.partition(".")
-    try:
-        return check_app_id(bytes.fromhex(name).decode()) if kind == RecordKind.APPS else None
-    except ValueError:
-        return None
-
-
-def names_in(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
-    """Return the label and the hostnames in a record that `decode` refuses, as far as they are
-    there.
-    """
-    try:
-        members = parse_object(value[:MAX_BYTES], MAX_VALUES)
-    except ValueError:
-        members = {}
-    label, hostnames = members.get("label"), members.get("hostnames")
-    named = hostnames if isinstance(hostnames, list) else []
-    return (
-        label if isinstance(label, str) and is_label(label) else default_label(app_id),
-        tuple(name for name in named if isinstance(name, str) and is_hostname(name)),
-    )
-
-
-def deployments_in(value: bytes) -> frozenset[str]:
-    """Return the deployed apps that can be recognized in a catalog that `decode` rejects."""
-    try:
-        record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
-        models = record["catalogue"]["models"].values()
-        return frozenset(check_app_id(one["app"]) for some in models for one in some)
-    except (AttributeError, KeyError, TypeError, ValueError):
-        return frozenset()
-
-
-def enrolment_key(cluster: str, host_id: str) -> str:
-    """Return the key of a host's enrolment. Host ids are unique within their cluster."""
-    return f"{RecordKind.ENROLMENTS}.{cluster}.{host_id}"
+def readable_forms() -> dict[str, int]:
+    """Return the highest format version that this gateway reads, by prefix."""
+    return {kind.prefix: kind.version for kind in all_kinds()}
 
 
 def subject_of(key: str) -> str:
     """Return a description of the record under a key for people, or the key itself."""
-    kind, _, rest = key.partition(".")
-    if is_inventory(key):
-        return "the inventory of a manager"
-    if (origin := origin_of_key(key)) is not None:
-        return f"zone {text_of(origin)}"
-    if (app_id := ruled_app(key)) is not None:
-        return "the platform's plugins" if app_id == PLATFORM else f"rules of app {app_id}"
-    if kind == RecordKind.ENROLMENTS and rest.count(".") == 1:
-        return f"enrolment {rest}"
-    if kind in _NOUNS:
-        return f"{_NOUNS[kind]} {rest}"
-    if (app_id := app_of_key(key)) is not None:
-        return f"app {app_id}"
-    if kind != RecordKind.DOMAINS:
-        return key
-    try:
-        return f"domain {bytes.fromhex(rest.partition('.')[0]).decode()}"
-    except ValueError:
-        return key
+    if (describe := kind_at(key).describe) is not None:
+        with suppress(ValueError):
+            return describe(key.partition(".")[2])
+    return key
 
 
 def encode(record: Record) -> bytes:
     """Return the stored form of a record. Equal records have equal bytes."""
-    members: dict[str, Any]
-    version = form_of(record)
-    match record:
-        case App():
-            members = {
-                "app_id": record.app_id,
-                "label": record.label,
-                "hostnames": record.hostnames,
-                "state": record.state.value,
-                "origins": record.origins,
-                "own_cors": record.own_cors,
-                "limit": record.limit,
-                "labels": dict(record.labels),
-            }
-            if record.head or record.gap:
-                members["deadlines"] = {"head": record.head, "gap": record.gap}
-            if record.sticky is not None:
-                members["sticky"] = write_sticky(record.sticky)
-            if record.plain_http:
-                members["plain_http"] = True
-            if record.tenant is not None:
-                members["tenant"] = record.tenant
-            if record.terms is not None:
-                members |= write_terms(record.terms)
-                if members["exposure"] == "auto":
-                    del members["exposure"]  # earlier versions cannot read this value
-        case Enrolment():
-            members = {
-                "host_id": record.host_id,
-                "key": record.key.text,
-                "cluster": record.cluster,
-                "apps": record.apps,
-                "expires": record.expires,
-            }
-        case EnrolmentToken():
-            members = token_members(record)
-        case ZoneHead():
-            members = head_members(record)
-        case ZonePart():
-            members = part_members(record)
-        case DomainClaim():
-            members = claim_members(record)
-        case DomainProber():
-            members = prober_members(record)
-        case RulesHead() | RulesPart():
-            members = rules_members(record)
-        case ApiKey():
-            members = key_members(record)
-        case RolloutPiece():
-            members = piece_members(record)
-        case Tenant():
-            members = tenant_members(record)
-        case Secret() | GatewayApart() | HostDrain():
-            members = asdict(record)
-    return json.dumps({"v": version, **members}, ensure_ascii=False, separators=(",", ":")).encode()
+    kind = kind_for(record)
+    fields = {"v": kind.version_of(record), **kind.write(record)}
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def decode(key: str, value: bytes) -> Record:
@@ -512,135 +156,13 @@ def decode(key: str, value: bytes) -> Record:
         raise Unreadable("v: must be the version of the form, 1 or more")
     if version > VERSION:
         raise Unreadable(f"version {version}, this one reads up to {VERSION}", newer=True)
-    kind = kind_of(key)
-    read = _READERS.get(kind)
-    if read is None:
-        raise Unreadable(f"kind {kind[:40]!a} is not known")
+    kind = kind_at(key)
+    if kind is _UNKNOWN:
+        raise Unreadable(f"kind {kind_of(key)[:40]!a} is not known")
     try:
-        record = read(members)
-        if key_of(record) != key:
+        record = kind.read(members)
+        if kind.key(record) != key:
             raise ValueError("not of the app, host, zone or domain that its key names")
     except ValueError as error:
         raise Unreadable(str(error)) from None
     return record
-
-
-def _app(members: Mapping[str, object]) -> App:
-    deadlines = members.get("deadlines", dict.fromkeys(_DEADLINES))
-    sticky, plain_http = members.get("sticky"), members.get("plain_http", False)
-    tenant, terms = members.get("tenant"), write_terms(None)
-    check_members(
-        {
-            **{"deadlines": deadlines, "sticky": sticky, "plain_http": plain_http},
-            **{"tenant": tenant, **terms, **members},
-        },
-        _APP_MEMBERS | {"deadlines", "sticky", "plain_http", "tenant", *terms},
-    )
-    if not isinstance(deadlines, dict):
-        raise ValueError("deadlines: must be an object")
-    check_members(deadlines, _DEADLINES)
-    for seconds in deadlines.values():
-        if seconds is not None and (type(seconds) is not int or seconds not in DEADLINES):
-            raise ValueError("deadlines: must be 1 to 3600 seconds, or null")
-    label, limit, own_cors = members["label"], members["limit"], members["own_cors"]
-    state = AppState(str(members["state"]))
-    if state is AppState.UNREADABLE:
-        raise ValueError("state: must be active, suspended or retired")
-    if label is not None and not (isinstance(label, str) and is_label(label)):
-        raise ValueError("label: must be a DNS label in lower case, or null")
-    if type(own_cors) is not bool:
-        raise ValueError("own_cors: must be true or false")
-    if type(plain_http) is not bool:
-        raise ValueError("plain_http: must be true or false")
-    if limit is not None and (type(limit) is not int or limit not in LIMITS):
-        raise ValueError("limit: must be 1 to 1000000, or null")
-    hostnames = _texts(members, "hostnames", MAX_HOSTNAMES)
-    if not are_hostnames(hostnames) or not _ascending(hostnames):
-        raise ValueError("hostnames: must be A-labels in lower case, sorted")
-    origins = _texts(members, "origins", MAX_ORIGINS)
-    if not all(map(is_origin, origins)) or not _ascending(origins):
-        raise ValueError("origins: must be serialised origins, sorted")
-    return App(
-        app_id=check_app_id(members["app_id"]),
-        label=label,
-        hostnames=hostnames,
-        state=state,
-        origins=origins,
-        own_cors=own_cors,
-        limit=limit,
-        labels=_labels(members["labels"]),
-        head=deadlines["head"],
-        gap=deadlines["gap"],
-        sticky=_sticky(sticky),
-        plain_http=plain_http,
-        tenant=None if tenant is None else check_id("tenant", tenant),
-        terms=read_terms(members),
-    )
-
-
-def _sticky(value: object) -> Sticky | None:
-    try:
-        return read_sticky(value)
-    except ValueError as error:
-        raise ValueError(f"sticky: {error}") from None
-
-
-def _enrolment(members: Mapping[str, object]) -> Enrolment:
-    check_members(members, _ENROLMENT_MEMBERS)
-    key, expires = members["key"], members["expires"]
-    if expires is not None and type(expires) not in (int, float):
-        raise ValueError("expires: must be Unix seconds, or null")
-    return Enrolment(
-        host_id=check_id("host id", members["host_id"]),
-        key=PublicKey.parse(str(key)),
-        cluster=check_id("cluster", members["cluster"]),
-        apps=check_patterns(tuple(map(check_app_id, _texts(members, "apps", MAX_PATTERNS)))),
-        expires=None if expires is None else float(cast("float", expires)),
-    )
-
-
-def _texts(members: Mapping[str, object], name: str, most: int) -> tuple[str, ...]:
-    values = members[name]
-    if not isinstance(values, list) or len(values) > most:
-        raise ValueError(f"{name}: must be a list of at most {most}")
-    if not set(map(type, values)) <= {str}:
-        raise ValueError(f"{name}: must be a list of strings")
-    return tuple(values)
-
-
-def _ascending(values: tuple[str, ...]) -> bool:
-    return all(map(lt, values, values[1:]))
-
-
-def _labels(labels: object) -> tuple[tuple[str, str], ...]:
-    if not isinstance(labels, dict) or len(labels) > MAX_LABELS:
-        raise ValueError(f"labels: must be an object with at most {MAX_LABELS} members")
-    for name, value in labels.items():
-        check_label_key(name)
-        check_label_value(value)
-    return tuple(sorted(labels.items()))
-
-
-_READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Record]]] = {
-    RecordKind.APPS: _app,
-    RecordKind.ENROLMENTS: _enrolment,
-    RecordKind.ZONES: head_of,
-    RecordKind.ZONE_PARTS: part_of,
-    RecordKind.DOMAINS: claim_of,
-    RecordKind.PROBERS: prober_of,
-    RecordKind.RULES: rules_of,
-    RecordKind.RULE_PARTS: rules_part_of,
-    RecordKind.TOKENS: token_of,
-    RecordKind.KEYS: key_of_members,
-    RecordKind.ROLLOUTS: piece_of,
-    RecordKind.TENANTS: read_tenant,
-    RecordKind.SECRETS: read_secret,
-    RecordKind.GATEWAYS: read_gateway,
-    RecordKind.DRAINS: read_drain,
-}
-FORMS: Final[Mapping[str, int]] = {
-    **dict.fromkeys(_READERS, 1),
-    RecordKind.APPS: WITH_TERMS,
-    RecordKind.ZONES: SIGNED,
-}
-"""For each kind that this gateway reads, the highest version of its form."""

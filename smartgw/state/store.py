@@ -15,10 +15,14 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.apps.records import APPS, App
+from smartgw.features.apps.rule_records import RULE_PARTS, RULES
 from smartgw.features.changes.managers import Inventories, created_keys, is_live
-from smartgw.features.dns.records import is_inventory
+from smartgw.features.dns.records import PARTS, is_inventory
+from smartgw.features.hosts.records import ENROLMENTS
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state import jetstream
 from smartgw.state.desired import (
@@ -44,7 +48,7 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.kinds import App, Record, RecordKind, encode, key_of, kind_of, subject_of
+from smartgw.state.kinds import Record, encode, key_of, kind_of, subject_of
 from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
 from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.tenant_queue import TenantQueue
@@ -69,11 +73,9 @@ _UNCONFIRMED: Final = 512 << 10
 """Bytes of a batch that are sent before an answer is awaited. The bus buffers 1 MiB."""
 _LOST_BEFORE_TURN: Final = 2
 """Attempts of a batch that other writes have overtaken, before it asks for a `TURN`."""
-_WITH_HISTORY: Final = frozenset(
-    (RecordKind.APPS, RecordKind.RULES, RecordKind.RULE_PARTS, RecordKind.ENROLMENTS)
-)
+_WITH_HISTORY: Final = frozenset((APPS, RULES, RULE_PARTS, ENROLMENTS))
 """Kinds whose earlier versions outlive a deletion, so that it can be rolled back."""
-_PARTS: Final = frozenset((RecordKind.RULE_PARTS, RecordKind.ZONE_PARTS))
+_PARTS: Final = frozenset((RULE_PARTS, PARTS))
 """Kinds that change nothing until their head is written."""
 
 T = TypeVar("T")
@@ -655,10 +657,10 @@ def _by_tenant(key: str, record: Record | None) -> bool:
     if by is None or by.rights.sees(None) or kind_of(key) in _PARTS:
         return False
     frees = record is None or (isinstance(record, ApiKey) and record.revoked is not None)
-    return not frees or kind_of(key) in (RecordKind.APPS, RecordKind.RULES)
+    return not frees or kind_of(key) in (APPS, RULES)
 
 
 def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:
     by = None if kind_of(key) in _PARTS else authorship()
     fields = jetstream.history_fields(0 if found is None else found.revision, by)
-    return fields | jetstream.ROLLUP if kind_of(key) == RecordKind.SECRETS else fields
+    return fields | jetstream.ROLLUP if kind_of(key) == SECRETS else fields

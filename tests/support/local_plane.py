@@ -12,12 +12,13 @@ import pytest
 
 from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
+from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, cut
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
-from smartgw.state.kinds import Record, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of
 from tests.support.servers import PATIENCE
 
 SETTINGS: dict[str, Any] = {

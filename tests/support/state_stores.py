@@ -13,14 +13,18 @@ import nats
 import nats.errors
 from nats.aio.client import Client
 
+from smartgw.app import load_kinds
 from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
 from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.kinds import App, Record, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.store import Store
 from smartgw_hosts.bus.client import Bus
 from tests.support.gateway import Cluster
 from tests.support.servers import PATIENCE, Nats, free_port
+
+load_kinds()
 
 BUCKET = "smartgw"
 RESERVED = Reserved.of(["smart-app.test"], ["api.smart-app.test"])

@@ -35,7 +35,7 @@ from smartgw.control.api.rights import allow, need, unknown
 from smartgw.control.api.sign_in import READER
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.features.remote.authentication import calling_gateway
-from smartgw.features.tenants.records import GatewayApart, gateway_key
+from smartgw.features.remote.records import GatewayApart, gateway_key
 from smartgw.features.tenants.suspension import suspension_message
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.interface import DurableState, StateUnavailable

@@ -39,7 +39,7 @@ from smartgw.state.interface import (
     StateUnavailable,
     note_standing,
 )
-from smartgw.state.kinds import MAX_BYTES, Record, RecordKind, encode, key_of
+from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of
 
 _ATTEMPTS: Final = 6
 _CATCH_UP: Final = 0.05
@@ -61,7 +61,7 @@ class Records:
 
     Args:
         durable: returns the store, or None without one.
-        kind: the kind of record.
+        kind: the prefix of the kind of record.
         name: the noun for errors and the audit log.
         shown: returns the JSON of a record.
     """
@@ -70,7 +70,7 @@ class Records:
         self,
         durable: DurableSource,
         audit: Audit,
-        kind: RecordKind,
+        kind: str,
         name: str,
         shown: Shown,
     ) -> None:

@@ -5,11 +5,11 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.control.health.regressions import ROUTING_ERRORS, AppChange
+from smartgw.features.apps.records import App, app_of_key
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.model_catalogue import Catalogue
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import App, app_of_key
 
 _TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_SILENT))
 _BY_TERMS: Final = frozenset(

@@ -49,20 +49,21 @@ from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers, answers_to, check_not_lost, check_readable
 from smartgw.control.sync.applier import Acceptance
 from smartgw.features.apps.catalog_bypass import find_bypasses
+from smartgw.features.apps.records import App
 from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
 from smartgw.features.dns.problems import HOSTNAME_SHADOWED
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.hosts.problems import FORGED_MESSAGES
 from smartgw.features.metering.ledger import UsageLedger
-from smartgw.features.tenants.records import gateway_key
+from smartgw.features.remote.records import gateway_key
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.tunnels import TunnelPlace
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.interface import DurableState
-from smartgw.state.kinds import FORMS, App
+from smartgw.state.kinds import readable_forms
 from smartgw.transport.upstream.peer_reach import PeerReach
 from smartgw_dns.zones.shadows import Shadow, shadows
 from smartgw_dns.zones.zone import Zone
@@ -643,7 +644,7 @@ class ProblemWatch:
             tunnelled=self._gateway.tunnels.hosts.served,
             idle=tuple(self._gateway.tunnels.idle()),
             bucket=self._gateway.settings.state.bucket,
-            reads=FORMS,
+            reads=readable_forms(),
             state=self._gateway.acceptance.report,
             awaits=max(self._awaited, default=0),
             answers_queries=self._bus is not None,

@@ -6,12 +6,14 @@ Facts are in force at once: no earlier refusal and no rollout holds them back.
 from dataclasses import replace
 from typing import Final
 
+from smartgw.features.apps.records import APPS, App
+from smartgw.features.apps.rule_records import RULE_PARTS, RULES
 from smartgw.routing.access_policy import OPEN, AppTerms
 from smartgw.routing.policy import AppState
-from smartgw.state.kinds import App, Record, RecordKind, kind_of
+from smartgw.state.kinds import Record, kind_of
 
 _CALLERS: Final = ("anyone", "keys", "sessions", "issuers")
-_MAY_WAIT: Final = frozenset((RecordKind.APPS, RecordKind.RULES, RecordKind.RULE_PARTS))
+_MAY_WAIT: Final = frozenset((APPS, RULES, RULE_PARTS))
 
 
 def is_fact(key: str) -> bool:

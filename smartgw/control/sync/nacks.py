@@ -11,11 +11,18 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw.control.sync.facts import is_fact, with_facts, with_later_facts, with_narrower_facts
-from smartgw.features.apps.rule_records import RulesHead, ruled_app, rules_key, rules_part_key
+from smartgw.features.apps.records import App, app_key, app_of_key
+from smartgw.features.apps.rule_records import (
+    RULE_PARTS,
+    RulesHead,
+    ruled_app,
+    rules_key,
+    rules_part_key,
+)
 from smartgw.features.changes.references import apps_named
 from smartgw.state.desired import Desired, StateChange, StateDifference, claims_of
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import App, Record, RecordKind, app_key, app_of_key, kind_of, subject_of
+from smartgw.state.kinds import Record, kind_of, subject_of
 
 TRIAL_SECONDS: Final = 60.0
 """A process that dies within this time after a change may have died of it."""
@@ -175,7 +182,7 @@ class Refusals:
                 key
                 for key in written
                 if not is_fact(key)
-                and kind_of(key) != RecordKind.RULE_PARTS
+                and kind_of(key) != RULE_PARTS
                 # What was unreadable closed its app. There is nothing to go back to.
                 and key not in before.unreadable
                 and not any(key in former for former in judged)

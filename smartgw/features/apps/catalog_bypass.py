@@ -6,11 +6,11 @@ from typing import Final
 
 from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
 from smartgw.features.apps.problems import CATALOG_BYPASSED
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead, upstream_apps
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, deployments_of
-from smartgw.state.kinds import App
 
 _CLOSE: Final = "smartgw apps set {} --exposure internal"
 

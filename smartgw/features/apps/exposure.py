@@ -4,8 +4,8 @@ Otherwise, editing a catalog would publish a model server without any key, and a
 to an app of the platform by dropping the deployment that it was granted.
 """
 
+from smartgw.features.apps.records import App, app_key
 from smartgw.state.desired import Desired, StateChange, deployments_of, stored_deployments
-from smartgw.state.kinds import App, app_key
 
 
 def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:

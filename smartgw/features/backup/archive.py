@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.base.secrets import Secret
+from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.vault import sealed_by
 from smartgw.features.certificates import records as certificate_records
-from smartgw.features.dns.records import ZoneHead
+from smartgw.features.dns.records import HEADS, ZoneHead
 from smartgw.state import jetstream
 from smartgw.state import kinds as records
 from smartgw.state.buckets import DURABLE, BucketKind
@@ -35,7 +35,7 @@ _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
 """A key becomes part of a NATS subject, so a file must not supply spaces or wildcards."""
 _LATEST: Final = 1e10
 _KINDS: Final = {kind.label: kind for kind in DURABLE}
-_ENCRYPTED_KINDS: Final = (records.RecordKind.SECRETS, records.RecordKind.ZONES)
+_ENCRYPTED_KINDS: Final = (SECRETS, HEADS)
 
 Records = Mapping[str, KeyValueEntry]
 

@@ -6,12 +6,12 @@ The names in TLS handshakes have no influence.
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+from smartgw.features.apps.records import app_key
 from smartgw.features.domains.names import WILDCARD, proven_at
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, app_of_claim
-from smartgw.state.kinds import app_key
 from smartgw_certs.admission import Way
 
 

@@ -9,27 +9,22 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.control.health.changes import MAX_CHANGES, ReportedChange
-from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_part_key
+from smartgw.features.apps.records import APPS, App, app_key
+from smartgw.features.apps.rule_records import RULES, RulesHead, RulesPart, rules_part_key
 from smartgw.features.dns.records import is_inventory
+from smartgw.features.domains.records import DOMAINS, PROBERS
+from smartgw.features.hosts.records import ENROLMENTS
+from smartgw.features.tenants.records import TENANTS
 from smartgw.state.interface import MAX_CHANGE, ChangeRefused, DurableState, PastWrite
-from smartgw.state.kinds import (
-    App,
-    Record,
-    RecordKind,
-    Unreadable,
-    app_key,
-    decode,
-    kind_of,
-    subject_of,
-)
+from smartgw.state.kinds import Record, Unreadable, decode, kind_of, subject_of
 
 _REVERSIBLE: Final = frozenset(
     (
-        RecordKind.APPS,
-        RecordKind.RULES,
-        RecordKind.ENROLMENTS,
-        RecordKind.DOMAINS,
-        RecordKind.TENANTS,
+        APPS,
+        RULES,
+        ENROLMENTS,
+        DOMAINS,
+        TENANTS,
     )
 )
 _AT_ONCE: Final = 16
@@ -150,7 +145,7 @@ async def last_changes(durable: DurableState) -> Sequence[ReportedChange]:
 
 def _reported(write: PastWrite, lift: int) -> ReportedChange | None:
     # Older versions attributed a prober record to the API call during which it was written.
-    if write.by is None or kind_of(write.key) == RecordKind.PROBERS:
+    if write.by is None or kind_of(write.key) == PROBERS:
         return None
     cluster, _, gateway = write.by.gateway.partition("/")
     more = f" and {write.place - 1} more" if write.place > 1 else ""

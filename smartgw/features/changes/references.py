@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable
 
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead, upstream_apps
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import App
 
 
 def apps_named(desired: Desired, key: str) -> frozenset[str]:

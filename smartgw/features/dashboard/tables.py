@@ -10,9 +10,9 @@ from smartgw.base.telemetry.problem import Severity
 from smartgw.base.telemetry.traffic_counts import HostCounts, median_ms
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.health.traffic_history import is_failure
+from smartgw.features.apps.records import App
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import App
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 T = TypeVar("T")

@@ -10,10 +10,13 @@ from smartgw.features.dns.problems import (
     ZONE_REJECTED,
     ZONES_LOADING,
 )
+from smartgw.features.dns.records import KINDS
 
 
 class DnsFeature(Feature):
     """Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""
+
+    kinds = KINDS
 
     problems = (
         DS_MISMATCH,

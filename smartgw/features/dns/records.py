@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import lru_cache
 from typing import Any, Final
 
+from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import AtParent, Signing, ZoneKey
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import RecordRefused, read_name
@@ -236,3 +237,33 @@ def _base32(data: bytes) -> str:
 
 
 _INVENTORY_PREFIX: Final = part_key(INVENTORY_ORIGIN, "")
+
+
+def _describe(name: str) -> str:
+    if is_inventory(f"{PARTS}.{name}"):
+        return "the inventory of a manager"
+    if (origin := origin_of_key(f"{HEADS}.{name}")) is None:
+        raise ValueError("not the key of a zone")
+    return f"zone {text_of(origin)}"
+
+
+KINDS: Final = (
+    Kind(
+        prefix=HEADS,
+        model=ZoneHead,
+        key=lambda head: head_key(head.origin),
+        read=head_of,
+        write=head_members,
+        version=SIGNED,
+        version_of=lambda head: 1 if head.signing is None else SIGNED,
+        describe=_describe,
+    ),
+    Kind(
+        prefix=PARTS,
+        model=ZonePart,
+        key=lambda part: part_key(part.origin, part.name),
+        read=part_of,
+        write=part_members,
+        describe=_describe,
+    ),
+)

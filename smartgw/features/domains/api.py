@@ -37,6 +37,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.gateway_view import GatewayView
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState
@@ -50,11 +51,11 @@ from smartgw.features.domains.proofs import (
     cname_target,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered
-from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, domain_key
+from smartgw.features.domains.records import DOMAINS, TOKEN_BYTES, DomainClaim, domain_key
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
-from smartgw.state.kinds import App, Record, RecordKind, app_key
+from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_app_id
 
 if TYPE_CHECKING:
@@ -151,7 +152,7 @@ class Domains:
         self._records = Records(
             durable=lambda: gateway.durable,
             audit=audit,
-            kind=RecordKind.DOMAINS,
+            kind=DOMAINS,
             name="domain",
             shown=self._json,
         )

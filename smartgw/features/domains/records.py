@@ -12,6 +12,7 @@ from smartgw.base.hostnames import is_hostname
 from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life
 from smartgw.features.domains.names import WILDCARD
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import check_members
 
@@ -216,3 +217,22 @@ def _time(members: Mapping[str, Any], name: str) -> float:
     if type(value) not in (int, float) or not 0 <= value < 1 << 40:
         raise ValueError(f"{name}: must be Unix seconds")
     return float(value)
+
+
+KINDS: Final = (
+    Kind(
+        prefix=DOMAINS,
+        model=DomainClaim,
+        key=lambda claim: domain_key(claim.domain, claim.app_id),
+        read=claim_of,
+        write=claim_members,
+        describe=lambda name: f"domain {bytes.fromhex(name.partition('.')[0]).decode()}",
+    ),
+    Kind(
+        prefix=PROBERS,
+        model=DomainProber,
+        key=lambda prober: prober_key(prober.cluster, prober.gateway),
+        read=prober_of,
+        write=prober_members,
+    ),
+)

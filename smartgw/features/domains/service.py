@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.features.apps.records import app_key
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState, Life
@@ -44,7 +45,6 @@ from smartgw.state.interface import (
     authorship,
     without_authorship,
 )
-from smartgw.state.kinds import app_key
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import end
 

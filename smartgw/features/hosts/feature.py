@@ -14,10 +14,13 @@ from smartgw.features.hosts.problems import (
     HOSTS_RESTORED,
     HOSTS_UNHEARD,
 )
+from smartgw.features.hosts.records import KINDS
 
 
 class HostsFeature(Feature):
     """Hosts: discovery, enrollment and draining."""
+
+    kinds = KINDS
 
     problems = (
         APP_DOWN,

@@ -37,6 +37,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named, unknown
+from smartgw.features.apps.records import check_label_key, check_label_value
 from smartgw.features.apps.terms import Units
 from smartgw.features.hosts.api.models import AppPattern
 from smartgw.features.keys.records import (
@@ -52,7 +53,7 @@ from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw.state.kinds import Record, RecordKind, check_label_key, check_label_value
+from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrolment import check_patterns
 
 OVERLAP_SECONDS: Final = 86_400
@@ -247,7 +248,7 @@ class KeysApi:
     def __init__(self, durable: DurableSource, audit: Audit) -> None:
         self._durable = durable
         self._next_scan = 0.0
-        self._keys = Records(durable, audit, kind=RecordKind.KEYS, name="key", shown=_key_json)
+        self._keys = Records(durable, audit, kind=KEYS, name="key", shown=_key_json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_KEYS, self._list),
             (CREATE_KEY, self._create),

@@ -7,6 +7,7 @@ from smartgw.features.hosts.tokens import check_digest
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, ApiKey
 from smartgw.proxy.auth.scopes import read_scope
 from smartgw.routing.access_policy import read_budget, write_budget
+from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import check_patterns
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import check_members
@@ -114,3 +115,15 @@ def _time(name: str, value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(f"{name}: must be Unix seconds, or null")
     return float(value)
+
+
+KINDS: Final = (
+    Kind(
+        prefix=KEYS,
+        model=ApiKey,
+        key=lambda key: key_key(key.key_id),
+        read=key_of_members,
+        write=key_members,
+        describe="API key {}".format,
+    ),
+)

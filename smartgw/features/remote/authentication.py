@@ -14,7 +14,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from smartgw.features.remote.certificate_proof import PROOF_FIELD, proves
-from smartgw.features.tenants.records import GatewayApart, gateway_key, token_digest
+from smartgw.features.remote.records import GatewayApart, gateway_key, token_digest
 from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 

@@ -12,7 +12,7 @@ import aiohttp
 from smartgw.base.http_client import GivenAddresses
 from smartgw.base.settings.load import Settings
 from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
-from smartgw.features.tenants.records import token_digest
+from smartgw.features.remote.records import token_digest
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_FIELD, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver

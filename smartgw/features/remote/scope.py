@@ -10,28 +10,30 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import Secret
-from smartgw.features.apps.rule_records import PLATFORM, rules_key
+from smartgw.base.secrets import SECRETS, Secret
+from smartgw.features.apps.records import APPS, App, app_key
+from smartgw.features.apps.rule_records import PLATFORM, RULE_PARTS, RULES, rules_key
+from smartgw.features.domains.records import DOMAINS
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrolmentToken
+from smartgw.features.keys.records import KEYS
 from smartgw.features.rollouts.rollout import keys_for
-from smartgw.features.tenants.records import Tenant
+from smartgw.features.tenants.records import TENANTS, Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired, Skipped, value_of
 from smartgw.state.disk.checksums import Checksums
-from smartgw.state.kinds import App, RecordKind, app_key, encode, key_of, kind_of
+from smartgw.state.kinds import encode, key_of, kind_of
 from smartgw_hosts.protocol.enrolment import Enrolment, allows
 from smartgw_hosts.protocol.strict_json import parse_object
 
-_OF_TENANTS: Final = frozenset(
-    (RecordKind.APPS, RecordKind.KEYS, RecordKind.SECRETS, RecordKind.TENANTS)
-)
+_OF_TENANTS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
 _OF_APPS: Final[dict[str, int]] = {
-    RecordKind.RULES: 0,
-    RecordKind.RULE_PARTS: 0,
-    RecordKind.DOMAINS: -1,
+    RULES: 0,
+    RULE_PARTS: 0,
+    DOMAINS: -1,
 }
 """For the kinds that go with an app: which word behind the kind names it."""
-_OF_HOSTS: Final = frozenset((RecordKind.ENROLMENTS, RecordKind.TOKENS))
+_OF_HOSTS: Final = frozenset((ENROLMENTS, TOKENS))
 _ALL_APPS: Final = rules_key(PLATFORM).partition(".")[2]
 
 
@@ -87,7 +89,7 @@ class Portion:
         kind = kind_of(key)
         if kind in _OF_APPS:
             app = _app_word(key)
-            return app == _ALL_APPS or self._has(f"{RecordKind.APPS}.{app}")
+            return app == _ALL_APPS or self._has(f"{APPS}.{app}")
         return kind in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
 
     def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
@@ -106,7 +108,7 @@ class Portion:
         """Return the keys of the records that go with the apps among `keys`."""
         for key in keys:
             if kind_of(key) in _OF_APPS:
-                app = f"{RecordKind.APPS}.{_app_word(key)}"
+                app = f"{APPS}.{_app_word(key)}"
                 dependents = self._with_app[app]
                 (dependents.add if key in self._desired.records else dependents.discard)(key)
                 if not dependents:
@@ -144,7 +146,7 @@ class Portion:
 
 
 def _tokens_first(key: str) -> tuple[bool, str]:
-    return kind_of(key) == RecordKind.ENROLMENTS, key
+    return kind_of(key) == ENROLMENTS, key
 
 
 def _tenant(desired: Desired, key: str) -> str | None:

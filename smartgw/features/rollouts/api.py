@@ -26,6 +26,8 @@ from smartgw.control.api.responses import ApiError, BadBody, rfc3339
 from smartgw.control.api.rights import need, unknown
 from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.events import named
+from smartgw.features.apps.records import app_key
+from smartgw.features.apps.rule_records import RULE_PARTS
 from smartgw.features.changes.api.document import name_of, pointer_to
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
@@ -56,7 +58,7 @@ from smartgw.features.rollouts.writes import (
 from smartgw.features.tenants.ownership import tenants_of
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
-from smartgw.state.kinds import RecordKind, app_key, kind_of
+from smartgw.state.kinds import kind_of
 
 _NAMED: Final = 20
 """Records whose names a rollout keeps."""
@@ -198,7 +200,7 @@ class RolloutsApi:
                 members = {*rollouts.hearing.present(None, time.monotonic()), *_named(strategy)}
                 gateways = [name for name in gateways if name in members]
             rollout_id, now = next_id(desired), time.time()
-            keys = [key for key in rest if kind_of(key) != RecordKind.RULE_PARTS]
+            keys = [key for key in rest if kind_of(key) != RULE_PARTS]
             chosen = fitted(strategy, gateways)
             made = Rollout(
                 id=rollout_id,

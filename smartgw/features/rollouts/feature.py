@@ -2,9 +2,12 @@
 
 from smartgw.control.feature import Feature
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
+from smartgw.features.rollouts.records import KINDS
 
 
 class RolloutsFeature(Feature):
     """Staged rollouts of configuration changes."""
+
+    kinds = KINDS
 
     problems = (ROLLOUT_STUCK,)

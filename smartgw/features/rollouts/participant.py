@@ -11,6 +11,7 @@ from smartgw.control.health.traffic import STEP
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.control.sync.applier import Acceptance
 from smartgw.control.sync.nacks import NackReason, missing_plugin
+from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
 from smartgw.features.rollouts.records import FIRST
 from smartgw.features.rollouts.rollout import Pinned, Rollout, generation_of, under_way
@@ -18,7 +19,7 @@ from smartgw.features.rollouts.traffic import MISROUTED, SideCount, total
 from smartgw.routing.canary import Trial
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import app_key, subject_of
+from smartgw.state.kinds import subject_of
 
 _STEPS_BEFORE: Final = round(600 / STEP)
 """The ten minutes before a rollout, in steps of the traffic's history."""

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.strict_json import check_members
 
 ROLLOUTS: Final = "rollouts"
@@ -44,3 +45,14 @@ def piece_of(members: Mapping[str, Any]) -> RolloutPiece:
     if not _ID.fullmatch(str(rollout_id)) or type(number) is not int or type(content) is not str:
         raise ValueError("must have the id of a rollout, a number and a content")
     return RolloutPiece(rollout_id, number, base64.b64decode(content, validate=True))
+
+
+KINDS: Final = (
+    Kind(
+        prefix=ROLLOUTS,
+        model=RolloutPiece,
+        key=lambda piece: piece_key(piece.rollout_id, piece.number),
+        read=piece_of,
+        write=piece_members,
+    ),
+)

@@ -12,13 +12,14 @@ from typing import Final
 
 from smartgw.base.rights import ServiceRights
 from smartgw.control.sync.facts import with_facts
+from smartgw.features.apps.records import app_of_key
 from smartgw.features.apps.rule_records import cut, ruled_app
 from smartgw.features.changes.references import apps_named
 from smartgw.features.rollouts.progress import RolloutProgress, UnixTime
 from smartgw.features.rollouts.records import FIRST, HEAD, RolloutPiece, piece_key
 from smartgw.features.rollouts.strategy import RolloutValue, Strategy
 from smartgw.state.desired import Desired, StateChange, claims_of
-from smartgw.state.kinds import app_of_key, decode, encode, key_of
+from smartgw.state.kinds import decode, encode, key_of
 
 MAX_ACTIVE: Final = 20
 MAX_KEPT: Final = 100

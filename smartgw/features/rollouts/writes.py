@@ -8,6 +8,7 @@ from typing import Final
 
 from smartgw.base.secrets import Secret
 from smartgw.control.sync.facts import is_fact, with_facts, with_narrower_facts
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
 from smartgw.features.changes.references import apps_named
 from smartgw.features.rollouts.progress import RolloutState
@@ -28,7 +29,7 @@ from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
 from smartgw.state.interface import ChangeRefused, NameTaken
-from smartgw.state.kinds import App, Record, app_key, app_of_key, key_of, kind_of, subject_of
+from smartgw.state.kinds import Record, key_of, kind_of, subject_of
 
 _KEPT_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)

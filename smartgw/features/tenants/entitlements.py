@@ -9,13 +9,14 @@ from typing import Any
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, secrets_in
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead, rules_key
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
-from smartgw.features.tenants.records import Tenant, tenant_key
+from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger, tenants_touched
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import App, RecordKind, kind_of, subject_of
+from smartgw.state.kinds import kind_of, subject_of
 
 _SHOWN = 5
 
@@ -74,7 +75,7 @@ class Entitlements:
         for one in deleted:
             self._check_unused(after, one)
         # A tenant's own record adds no usage, and one change can have a thousand of them.
-        counted = {key: one for key, one in change.items() if kind_of(key) != RecordKind.TENANTS}
+        counted = {key: one for key, one in change.items() if kind_of(key) != TENANTS}
         for name in sorted(tenants_touched(desired, counted)):
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(ruled):

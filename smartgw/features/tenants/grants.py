@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator, Mapping
 
 from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.domains.lifecycle import OVER
 from smartgw.features.domains.names import wildcard_of
@@ -20,7 +21,6 @@ from smartgw.routing.model_catalogue import Catalogue
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
-from smartgw.state.kinds import App, app_key, app_of_key
 
 _REWRITING_PLUGINS = frozenset(("rewrite", "python"))
 

@@ -1,15 +1,17 @@
 """Tells whose a record is (contract 16.16)."""
 
 from smartgw.base.secrets import Secret
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, ruled_app
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.tenants.records import GatewayApart, Tenant
+from smartgw.features.remote.records import GatewayApart
+from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import authorship
-from smartgw.state.kinds import App, Record, app_key
+from smartgw.state.kinds import Record
 
 
 def tenants_of(desired: Desired, record: Record) -> tuple[str, ...]:

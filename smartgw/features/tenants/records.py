@@ -1,27 +1,24 @@
-"""The stored forms of tenants, secrets and gateways apart (contract 16.9, 16.16, 16.17)."""
+"""The records of tenants and secrets (contract 16.16, 16.17)."""
 
-import hmac
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields, replace
-from hashlib import sha256
+from dataclasses import asdict, dataclass, fields
 from ipaddress import ip_network
+from operator import attrgetter
 from typing import Any, Final
 
-from smartgw.base.secrets import Secret, check_secret_name
+from smartgw.base.secrets import SECRETS, Secret, check_secret_name
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
+from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import check_members
 
 TENANTS: Final = "tenants"
-GATEWAYS: Final = "gateways"
 MAX_TENANTS: Final = 100
 """Of one gateway apart."""
 MAX_NETWORKS: Final = 64
 BOUNDS: Final = range(1_000_001)
-ROTATION_SECONDS: Final = 86_400
-DIGEST_PATTERN: Final = "[0-9a-f]{64}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,66 +58,22 @@ class Tenant:
         return QUOTAS[quota].default if override is None else override
 
 
-@dataclass(frozen=True, slots=True)
-class GatewayApart:
-    """The registration of a gateway that gets bundles.
-
-    Attributes:
-        tenants: whose records it gets, sorted.
-        digest: SHA-256 of its token, in hex.
-        before, until: that of the token before, and when it ends at the latest, in Unix seconds.
-        cert_sha256: that of the client certificate which it must show, or None.
-    """
-
-    gateway: str
-    tenants: tuple[str, ...]
-    digest: str
-    before: str | None = None
-    until: int = 0
-    cert_sha256: str | None = None
-
-    @property
-    def key(self) -> str:
-        return gateway_key(self.gateway)
-
-    def accepts(self, digest: str, now: float) -> bool:
-        """Return whether the token with this digest is this gateway's."""
-        is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
-        return is_old or hmac.compare_digest(digest, self.digest)
-
-    def rotated(self, digest: str, now: float) -> "GatewayApart":
-        """Return it with a new token. If the last new one was never used, only that one ends."""
-        if now < self.until:
-            return replace(self, digest=digest)
-        return replace(self, digest=digest, before=self.digest, until=int(now) + ROTATION_SECONDS)
-
-
-def token_digest(token: str) -> str:
-    """Return what is stored of a gateway's token."""
-    return sha256(token.encode(errors="replace")).hexdigest()
-
-
 def tenant_key(tenant: str) -> str:
     """Return the key of a tenant's record."""
     return f"{TENANTS}.{tenant}"
 
 
-def gateway_key(gateway: str) -> str:
-    """Return the key of a gateway apart."""
-    return f"{GATEWAYS}.{gateway}"
-
-
 def read_tenant(members: Mapping[str, Any]) -> Tenant:
     """Parse the stored members of a tenant. Raises ValueError."""
     members = {"networks": [], "quotas": {}, "suspended": False, **members}
-    _check_members(members, Tenant)
+    check_fields(members, Tenant)
     if not isinstance(members["suspended"], bool):
         raise ValueError("suspended: must be true or false")
     apps, routes, hostnames = (
-        None if members[name] is None else _number(members, name, BOUNDS)
+        None if members[name] is None else read_number(members, name, BOUNDS)
         for name in ("apps", "routes", "hostnames")
     )
-    plugins = None if members["plugins"] is None else _ids(members, "plugins")
+    plugins = None if members["plugins"] is None else read_ids(members, "plugins")
     return Tenant(
         tenant=check_id("tenant", members["tenant"]),
         apps=apps,
@@ -155,7 +108,7 @@ def read_quotas(limits: object) -> tuple[tuple[Quota, int], ...]:
     for name in limits:
         check_quota_name(name)
     allowed = range(MAX_QUOTA + 1)
-    return tuple((Quota(name), _number(limits, name, allowed)) for name in sorted(limits))
+    return tuple((Quota(name), read_number(limits, name, allowed)) for name in sorted(limits))
 
 
 def check_quota_name(name: str) -> None:
@@ -179,48 +132,57 @@ def tenant_members(tenant: Tenant) -> dict[str, Any]:
 
 def read_secret(members: Mapping[str, Any]) -> Secret:
     """Parse the stored members of a secret. Raises ValueError."""
-    _check_members(members, Secret)
+    check_fields(members, Secret)
     tenant = None if members["tenant"] is None else check_id("tenant", members["tenant"])
-    return Secret(tenant, check_secret_name(members["name"]), _text(members, "sealed", r"[\w-]+"))
-
-
-def read_gateway(members: Mapping[str, Any]) -> GatewayApart:
-    """Parse the stored members of a gateway apart. Raises ValueError."""
-    _check_members(members, GatewayApart)
-    before, certificate = (
-        None if members[name] is None else _text(members, name, DIGEST_PATTERN)
-        for name in ("before", "cert_sha256")
-    )
-    return GatewayApart(
-        gateway=check_id("gateway id", members["gateway"]),
-        tenants=_ids(members, "tenants"),
-        digest=_text(members, "digest", DIGEST_PATTERN),
-        before=before,
-        until=_number(members, "until", range(1 << 37)),
-        cert_sha256=certificate,
+    return Secret(
+        tenant, check_secret_name(members["name"]), read_text(members, "sealed", r"[\w-]+")
     )
 
 
-def _check_members(members: Mapping[str, Any], kind: type[Tenant | Secret | GatewayApart]) -> None:
+def check_fields(members: Mapping[str, Any], kind: type[Any]) -> None:
+    """Raise ValueError unless a record has exactly the fields of a dataclass."""
     check_members(members, frozenset(("v", *(field.name for field in fields(kind)))))
 
 
-def _number(members: Mapping[str, Any], name: str, allowed: range) -> int:
+def read_number(members: Mapping[str, Any], name: str, allowed: range) -> int:
+    """Return an integer field. Raises ValueError."""
     number = members[name]
     if type(number) is not int or number not in allowed:
         raise ValueError(f"{name}: must be 0 to {allowed[-1]}")
     return number
 
 
-def _text(members: Mapping[str, Any], name: str, pattern: str) -> str:
+def read_text(members: Mapping[str, Any], name: str, pattern: str) -> str:
+    """Return a string field that matches a pattern. Raises ValueError."""
     text = members[name]
     if not isinstance(text, str) or not re.fullmatch(pattern, text, re.ASCII):
         raise ValueError(f"{name}: must be {pattern}")
     return text
 
 
-def _ids(members: Mapping[str, Any], name: str) -> tuple[str, ...]:
+def read_ids(members: Mapping[str, Any], name: str) -> tuple[str, ...]:
+    """Return a field that lists IDs. Raises ValueError."""
     ids = members[name]
     if not isinstance(ids, list) or len(ids) > MAX_TENANTS:
         raise ValueError(f"{name}: must be a list of at most {MAX_TENANTS}")
     return tuple(check_id(name, one) for one in ids)
+
+
+KINDS: Final = (
+    Kind(
+        prefix=TENANTS,
+        model=Tenant,
+        key=attrgetter("key"),
+        read=read_tenant,
+        write=tenant_members,
+        describe="tenant {}".format,
+    ),
+    Kind(
+        prefix=SECRETS,
+        model=Secret,
+        key=attrgetter("key"),
+        read=read_secret,
+        write=asdict,
+        describe="secret {}".format,
+    ),
+)

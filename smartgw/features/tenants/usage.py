@@ -13,14 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import Secret, secrets_in
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, rules_key, rules_part_key
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import GatewayApart
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.kinds import App, Record, app_key, encode
+from smartgw.state.kinds import Record, encode
 
 _FLAT_BYTES: Final = 1_000
 """Charged for a domain claim or a remote gateway. The gateways update these records themselves."""

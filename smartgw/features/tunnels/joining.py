@@ -14,7 +14,8 @@ from typing import Final
 
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.base.settings.load import Settings, split_host_port
-from smartgw.features.hosts.token_records import token_key
+from smartgw.features.apps.records import app_key, register
+from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.tunnels.admission import not_enrolled, token_over
@@ -26,7 +27,6 @@ from smartgw.state.interface import (
     NameTaken,
     StateUnavailable,
 )
-from smartgw.state.kinds import app_key, register
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused

@@ -24,7 +24,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
 from smartgw.features.hosts.cache import DiscoveryState
-from smartgw.features.hosts.token_records import token_key
+from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tunnels.admission import (
     TunnelTrust,

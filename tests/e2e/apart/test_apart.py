@@ -19,7 +19,7 @@ import pytest
 from smartgw.commands.main import main
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
-from smartgw.features.tenants.records import token_digest
+from smartgw.features.remote.records import token_digest
 from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_authority
 from tests.support.api import issuer as issuing

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from smartgw.features.apps.records import app_key
 from smartgw.features.dns.records import head_key
-from smartgw.state.kinds import MAX_BYTES, app_key, enrolment_key
+from smartgw.features.hosts.records import enrolment_key
+from smartgw.state.kinds import MAX_BYTES
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
 from tests.support.dns.zones import wire

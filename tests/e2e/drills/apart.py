@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
-from smartgw.state.kinds import App
+from smartgw.features.apps.records import App
 from tests.e2e.drills.many_apps import Asked, fill
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.nats_keys import make_key

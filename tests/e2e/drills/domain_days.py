@@ -19,7 +19,9 @@ import dns.rdata
 import dns.rdatatype
 import dns.rrset
 
+from smartgw.app import load_kinds
 from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.records import register
 from smartgw.features.domains import proofs
 from smartgw.features.domains.lifecycle import DAY, ClaimState
 from smartgw.features.domains.prober import Claim, ProofProber, Seen
@@ -34,11 +36,13 @@ from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, Look
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.desired import Draft, KeyValueEntry
-from smartgw.state.kinds import Record, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
 from smartgw_dns.zones.catalog import Catalog
 from tests.e2e.drills.fast_clock import FastClock
 from tests.support.domains.stores import FollowedStore
+
+load_kinds()
 
 BASE = "smart-app.example"
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"

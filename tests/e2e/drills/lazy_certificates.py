@@ -18,10 +18,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from smartgw.base.vault import Vault
+from smartgw.features.apps.records import register
 from smartgw.features.certificates.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.kinds import register
 from smartgw_certs.identifier import identifier
 from smartgw_hosts import keyfile
 from tests.e2e.drills.machine import alone, cpu, many_files

@@ -13,8 +13,9 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 
+from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
-from smartgw.state.kinds import App, encode, key_of, register
+from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.machine import MIB, alone, change, cpu, many_files, metrics, unharmed
 from tests.e2e.drills.paced import Paced, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until

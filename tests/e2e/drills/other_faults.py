@@ -15,8 +15,8 @@ from http.client import HTTPConnection, HTTPException
 from typing import Final
 
 from smartgw.commands.demo.faults import BrokenDemo, _changed, _meanwhile
+from smartgw.features.apps.records import app_key
 from smartgw.state import jetstream
-from smartgw.state.kinds import app_key
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Message, MessageKind, encode
 from tests.support.gateway import Publisher, seed_file

@@ -18,9 +18,10 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.interface import StateUnavailable
-from smartgw.state.kinds import encode, key_of, register
+from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.handover import start_load
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.generations import Successor, clean, exit_code, handing_over

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import nats
 
+from smartgw.app import load_kinds
 from smartgw.features.rollouts.records import HEAD, piece_key
 from smartgw.features.rollouts.rollout import rollout_in
 from smartgw.state.desired import Desired
@@ -29,6 +30,8 @@ from tests.support.rollout_gateways import (
     served,
 )
 from tests.support.servers import Nats
+
+load_kinds()
 
 WAVES = {"waves": [{"gateways": 1, "callers": 50}, {"gateways": 2}]}
 Outage = Callable[[Sequence[Gateway], Rolling, str], float]

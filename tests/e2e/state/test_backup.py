@@ -16,10 +16,10 @@ import pytest
 
 from smartgw.commands.config import load_config
 from smartgw.commands.main import main
+from smartgw.features.apps.records import app_key
 from smartgw.features.backup.sources import from_gateway
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.kinds import app_key
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, model
 from tests.support.certs.pebble import Pebble

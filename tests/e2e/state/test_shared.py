@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.state.kinds import app_key, enrolment_key, register
+from smartgw.features.apps.records import app_key, register
+from smartgw.features.hosts.records import enrolment_key
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.e2e.drills.machine import metrics
 from tests.support.app_status import reason, wait_reason

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.state.kinds import register
+from smartgw.features.apps.records import register
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.app_status import reason, wait_reason
 from tests.support.gateway import Cluster, Host, wait_until

@@ -11,13 +11,13 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.commands.main import main
+from smartgw.features.apps.records import register
 from smartgw.features.domains import api as domains
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import Look
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.state.kinds import register
 from tests.e2e.drills.domain_lives import GONE, Table
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, api_of

@@ -24,6 +24,7 @@ import pytest
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
+from smartgw.features.apps.records import register
 from smartgw.features.certificates import rotation
 from smartgw.features.certificates.acme import authorities, orders, renewal_windows
 from smartgw.features.certificates.acme import propagation as witnesses
@@ -39,7 +40,6 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.bus import make_bus
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict
-from smartgw.state.kinds import register
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_certs import account, lease, schedule
 from smartgw_certs.checks import CertificateRefused, read

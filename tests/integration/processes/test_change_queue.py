@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.vault import Vault
+from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead
 from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.worker import change_queue
@@ -17,7 +18,7 @@ from smartgw.proxy.worker.channel import Channel
 from smartgw.proxy.worker.main import Worker
 from smartgw.proxy.worker.messages import Message, registered_messages
 from smartgw.routing.table import AppUpdate
-from smartgw.state.kinds import Record, register
+from smartgw.state.kinds import Record
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding, until
 from tests.support.servers import PATIENCE
 

@@ -16,13 +16,14 @@ import pytest
 
 from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
+from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
 from smartgw.routing.table import HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.kinds import Record, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
 from tests.support.servers import PATIENCE, free_port

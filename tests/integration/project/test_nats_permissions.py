@@ -17,7 +17,7 @@ import pytest
 from nats.aio.client import Client
 
 from smartgw.control.health.heartbeat import REPORTS, subject_of
-from smartgw.state.kinds import app_key, register
+from smartgw.features.apps.records import app_key, register
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.protocol.identity import Identity

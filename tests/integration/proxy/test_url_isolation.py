@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.state.kinds import Record, register
+from smartgw.features.apps.records import register
+from smartgw.state.kinds import Record
 from smartgw.transport.upstream import url_checks
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, until
 from tests.support.tcp_servers import stop_listening

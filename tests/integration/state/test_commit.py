@@ -5,12 +5,13 @@ import json
 
 import pytest
 
+from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.features.dns.records import MOST_CONTENT
 from smartgw.state import jetstream
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
-from smartgw.state.kinds import App, Record, app_key, key_of, register
+from smartgw.state.kinds import Record, key_of
 from tests.support.jetstream_api import back_up, put_back
 from tests.support.state_stores import BUCKET, Gateways, OneGateway, until
 

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
 from smartgw.features.domains.records import MAX_SEEN, DomainClaim, Look, domain_key
@@ -15,16 +16,7 @@ from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import (
-    Record,
-    Unreadable,
-    app_key,
-    decode,
-    encode,
-    key_of,
-    register,
-    subject_of,
-)
+from smartgw.state.kinds import Record, Unreadable, decode, encode, key_of, subject_of
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways
 

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, answer, entry, place
-from smartgw.state.kinds import app_key, register
 from smartgw_hosts.bus.queue import Delivery
 from tests.support.jetstream_api import back_up, put_back
 from tests.support.reported_errors import told as faults_told

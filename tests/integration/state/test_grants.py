@@ -24,6 +24,7 @@ from hypothesis.stateful import (
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.changes.api.document import read_document
 from smartgw.features.changes.history import past_change
@@ -35,7 +36,6 @@ from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired
 from smartgw.state.interface import ChangeRefused
-from smartgw.state.kinds import App
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of
 from tests.support.servers import Nats

@@ -2,9 +2,9 @@
 
 import pytest
 
+from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.interface import NameTaken, StateUnavailable
-from smartgw.state.kinds import register
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET, Gateways, until
 

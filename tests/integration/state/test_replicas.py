@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
-from smartgw.state.kinds import app_key, register
 from tests.support.state_stores import BUCKET, Gateways, NatsCluster, OneGateway, until
 
 

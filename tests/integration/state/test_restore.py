@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.load import Settings
+from smartgw.features.apps.records import app_key, register
 from smartgw.features.backup import archive
 from smartgw.features.backup.archive import (
     Backup,
@@ -24,7 +25,7 @@ from smartgw.features.domains.records import DomainProber
 from smartgw.state import jetstream
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.kinds import Record, app_key, encode, key_of, register
+from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from tests.support.paths import REPO
 from tests.support.state_stores import Gateways, NatsCluster, until

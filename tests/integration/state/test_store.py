@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 
+from smartgw.features.apps.records import app_key, register
+from smartgw.features.hosts.records import enrolment_key
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
-from smartgw.state.kinds import VERSION, app_key, encode, enrolment_key, register
+from smartgw.state.kinds import VERSION, encode
 from smartgw.state.requests import Nobody
 from smartgw_hosts.bus.queue import Delivery
 from smartgw_hosts.protocol.enrolment import Enrolment
@@ -107,7 +109,7 @@ async def test_one_label_one_app(gateways: Gateways) -> None:
             await one.store.write(register(app_id="x", hostnames=[name]))
     await other.store.write(register(app_id="shop", label="store"))
     stored = await one.store.write(register(app_id="x", label="shop", hostnames=SHOP.hostnames))
-    assert stored.record.claims == ("shop", "www.shop.example")  # type: ignore[union-attr]
+    assert stored.record.claims == ("shop", "www.shop.example")  # type: ignore[attr-defined]
     await one.store.delete(app_key("x"))
     await other.store.write(SHOP)
 
@@ -152,7 +154,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     await gateways.agree()
     for written in stored:
         for store in stores:
-            assert store.desired.stored(app_key(written.record.app_id)) == written  # type: ignore[union-attr]
+            assert store.desired.stored(app_key(written.record.app_id)) == written  # type: ignore[attr-defined]
     # Without a revision the last one wins, and none is lost half way.
     writes = [
         stores[number % 3].write(register(app_id=f"app-{number % 10}", limit=number + 1))

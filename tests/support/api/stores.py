@@ -6,6 +6,7 @@ What the bus does to a write is tests/integration/state's to show.
 import asyncio
 import time
 
+from smartgw.features.apps.records import App
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, Stored
 from smartgw.state.interface import (
     ChangeCheck,
@@ -16,7 +17,7 @@ from smartgw.state.interface import (
     PastWrite,
     StateUnavailable,
 )
-from smartgw.state.kinds import App, Record, encode, key_of
+from smartgw.state.kinds import Record, encode, key_of
 
 
 class MemoryStore:

@@ -13,11 +13,11 @@ from typing import Any, cast
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
+from smartgw.features.apps.records import register
 from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.access_policy import read_terms
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
-from smartgw.state.kinds import register
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
 from smartgw.transport.forward_marks import ForwardVerifier

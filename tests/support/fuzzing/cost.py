@@ -15,13 +15,15 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from smartgw.app import load_kinds
 from smartgw.base.jwks import KeySet
+from smartgw.features.apps.records import register
 from smartgw.proxy.auth.jwt import Issuer, Role, bearer, judge
 from smartgw.proxy.sticky import Callers, without_ours
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.kinds import encode, register
+from smartgw.state.kinds import encode
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
 from smartgw_dns.transfers.primary import Primary
@@ -41,6 +43,8 @@ from tests.support.fuzzing.dns import made_responder
 from tests.support.gateway import Cluster, Config, Gateway, identity_of
 from tests.support.raw_http import BadAnswer, Downstream
 from tests.support.upstreams import Connection
+
+load_kinds()
 
 MOST = 45
 """Plain requests that an input may cost: 1 ms on a quiet machine."""

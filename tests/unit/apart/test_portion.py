@@ -9,18 +9,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.secrets import Secret
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.remote.cache import KeptBundle
+from smartgw.features.remote.records import GatewayApart
 from smartgw.features.remote.scope import Portion
 from smartgw.features.remote.source import BundleSource
 from smartgw.features.remote.verify import Addressee, TakenBundle
-from smartgw.features.tenants.records import GatewayApart, Tenant
+from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import DIFFERENCE, BundleScope, HighestSeen
 from smartgw.state.disk.signed import FileFault, SnapshotRefused
-from smartgw.state.kinds import App, Record, decode, key_of
+from smartgw.state.kinds import Record, decode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of
 from tests.support.tenant_gateways import SIGNER

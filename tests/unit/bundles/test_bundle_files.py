@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from smartgw.commands.main import main
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import bundle_of
-from smartgw.state.kinds import App, key_of
+from smartgw.state.kinds import key_of
 from tests.support.paths import DATA_DIR
 from tests.support.tenant_gateways import SIGNER
 

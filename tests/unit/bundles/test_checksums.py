@@ -5,9 +5,10 @@ from hashlib import sha256
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.records import App, app_key
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.disk.checksums import Checksums
-from smartgw.state.kinds import App, app_key, encode
+from smartgw.state.kinds import encode
 
 
 def plain_version(values: dict[str, bytes]) -> str:

@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.records import app_key, register
 from smartgw.routing.access_policy import LLM_BUDGETS, AppTerms, IssuerRule, read_terms, write_terms
 from smartgw.routing.policy import DEFAULT_POLICY
-from smartgw.state.kinds import Unreadable, app_key, decode, encode, key_of, register
+from smartgw.state.kinds import Unreadable, decode, encode, key_of
 
 
 @pytest.mark.parametrize(

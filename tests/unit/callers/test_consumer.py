@@ -7,12 +7,13 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
+from smartgw.features.apps.records import register
 from smartgw.features.certificates.sites import TenantSites
 from smartgw.proxy.auth.jwt import Caller, Role, consumer_of
 from smartgw.routing.access_policy import OPEN, read_terms
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, is_for
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.kinds import encode, key_of, register
+from smartgw.state.kinds import encode, key_of
 from smartgw.transport.exchange import Downstream, Exchange, no_request
 
 ISSUER = "https://id.example"

@@ -7,11 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.control.sync.nacks import TRIAL_SECONDS, NackReason, Refusals
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
-from smartgw.state.kinds import App, Record, encode, key_of
+from smartgw.state.kinds import Record, encode, key_of
 
 
 def rules(app_id: str, number: int, *, lacking: bool = False) -> RulesHead:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from smartgw.control.health.root_cause import judge
+from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import Claim, Seen
 from smartgw.features.domains.proofs import (
@@ -20,7 +21,7 @@ from smartgw.features.domains.records import DomainClaim, DomainProber, domain_k
 from smartgw.features.domains.service import AT_ONCE, MAX_REQUESTED, DomainWatcher
 from smartgw.state.desired import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
-from smartgw.state.kinds import Record, app_key, key_of, register
+from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import FollowedStore
 from tests.support.reported_errors import GATEWAY
 from tests.support.servers import PATIENCE

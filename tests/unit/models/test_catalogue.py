@@ -7,6 +7,7 @@ import pytest
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.outcomes import OF_REASON, totals
+from smartgw.features.apps.records import app_key, register
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import requested_model
@@ -18,7 +19,7 @@ from smartgw.routing.model_catalogue import (
     read_catalogue,
     write_catalogue,
 )
-from smartgw.state.kinds import app_key, decode, encode, register
+from smartgw.state.kinds import decode, encode
 
 MODELS: dict[str, Any] = {
     "llama-3": [

@@ -7,13 +7,14 @@ import pytest
 from smartgw.base.telemetry.labels import TokenKind
 from smartgw.features.apps.catalog_bypass import find_bypasses
 from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.remote.scope import Portion
 from smartgw.routing.access_policy import read_terms
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.document import SomeHosts
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.kinds import App, app_key, decode, encode
+from smartgw.state.kinds import decode, encode
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.records import register
 from smartgw.proxy.worker.messages import (
     PART_BYTES,
     Frames,
@@ -18,7 +19,7 @@ from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import AppUpdate, HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.kinds import encode as encode_record
-from smartgw.state.kinds import key_of, register
+from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import MAX_BYTES, parse
 from tests.support.directory_server import cluster_key, entry, list_text
 from tests.support.gateway import identity_of

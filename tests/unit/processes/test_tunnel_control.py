@@ -12,6 +12,7 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
@@ -31,7 +32,6 @@ from smartgw.routing.tunnels import (
     RefusedTunnel,
     TunnelPlace,
 )
-from smartgw.state.kinds import App, register
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind

@@ -8,12 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.records import app_key, register
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.disk import cache as last_desired
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
 from smartgw.state.disk.cache import EARLIER, LastDesired, bundle_of, read
 from smartgw.state.disk.signed import FileFault, SnapshotRefused
-from smartgw.state.kinds import VERSION, Record, app_key, encode, key_of, register
+from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import DATA_DIR

@@ -5,17 +5,10 @@ from collections.abc import Iterable, Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.records import App, app_key, register
+from smartgw.features.hosts.records import enrolment_key
 from smartgw.state.desired import Desired, Draft, FullSync, KeyValueEntry, Skipped, StateDifference
-from smartgw.state.kinds import (
-    VERSION,
-    App,
-    Record,
-    app_key,
-    encode,
-    enrolment_key,
-    key_of,
-    register,
-)
+from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity
 

@@ -7,18 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.reserved_names import default_label
+from smartgw.features.apps.records import App, app_key, register
+from smartgw.features.hosts.records import enrolment_key
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.state.kinds import (
-    VERSION,
-    App,
-    Unreadable,
-    app_key,
-    decode,
-    encode,
-    enrolment_key,
-    key_of,
-    register,
-)
+from smartgw.state.kinds import VERSION, Unreadable, decode, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import Identity
 

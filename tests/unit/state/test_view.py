@@ -2,8 +2,9 @@
 
 import asyncio
 
+from smartgw.features.apps.records import register
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.kinds import encode, key_of, register
+from smartgw.state.kinds import encode, key_of
 from smartgw.state.view import GATHER, StateCache
 from tests.e2e.drills.fast_clock import FastClock
 

@@ -12,14 +12,16 @@ from smartgw.base.rights import ServiceRights
 from smartgw.control.api.operations import AccessGuard, Operation
 from smartgw.control.api.resources import first_rows
 from smartgw.control.api.responses import ApiError
+from smartgw.features.apps.records import register
 from smartgw.features.domains.api import PUT_DOMAIN
 from smartgw.features.keys import api as keys
 from smartgw.features.remote.api.bundles import POLL
-from smartgw.features.tenants.records import GatewayApart, Tenant
+from smartgw.features.remote.records import GatewayApart
+from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import Record, key_of, register
+from smartgw.state.kinds import Record, key_of
 
 SESSION = Caller(Role.SESSION, "login", "anna", "anna")
 ACME = Caller(Role.SERVICE, "ci", "ci", "ci", rights=ServiceRights(frozenset({"acme"})))

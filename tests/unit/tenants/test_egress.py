@@ -4,12 +4,13 @@ from ipaddress import ip_network
 
 import pytest
 
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.features.tenants.records import Tenant, read_networks
 from smartgw.routing.rules.egress import is_from_tenant, tenant_refusal, tenant_via
 from smartgw.routing.table import AppUpdate
 from smartgw.state.desired import Desired
-from smartgw.state.kinds import App, Record, decode, encode, key_of
+from smartgw.state.kinds import Record, decode, encode, key_of
 
 
 @pytest.mark.parametrize(

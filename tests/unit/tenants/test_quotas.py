@@ -16,18 +16,20 @@ from smartgw.base.secrets import Secret
 from smartgw.base.vault import Vault
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.tenant_admission import TenantAdmission
+from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants import usage
 from smartgw.features.tenants.entitlements import Entitlements, QuotaExceeded
 from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import GatewayApart, Tenant
+from smartgw.features.tenants.records import Tenant
 from smartgw.features.tenants.usage import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.desired import Desired
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
-from smartgw.state.kinds import Record, decode, encode, key_of, register
+from smartgw.state.kinds import Record, decode, encode, key_of
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw_hosts.protocol.identity import Identity
 

@@ -13,6 +13,7 @@ from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.rights import allow, tenant_named
+from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead, rules_key
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.api.rights import authorise, sees_past
@@ -29,7 +30,6 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.access_policy import read_terms
 from smartgw.state.desired import Desired
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
-from smartgw.state.kinds import App, app_key, register
 
 Change = dict[str, Any]
 OK = "ok"

@@ -20,6 +20,7 @@ from smartgw.control.api.resources import Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named
 from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
+from smartgw.features.apps.records import APPS, App, app_key, register
 from smartgw.features.apps.rule_records import rules_key, rules_part_key
 from smartgw.features.hosts.api.models import (
     EnrolmentResource,
@@ -30,13 +31,12 @@ from smartgw.features.hosts.api.models import (
     Tokens,
     TokenWrite,
 )
-from smartgw.features.hosts.token_records import token_key
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key, token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.routing.access_policy import read_terms, write_terms
 from smartgw.routing.policy import write_sticky
 from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.interface import DurableState
-from smartgw.state.kinds import App, RecordKind, app_key, enrolment_key, register
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
@@ -220,12 +220,12 @@ class Control:
     ) -> None:
         self._base_domains = base_domains
         self._before_deletion = before_deletion
-        self._apps = Records(durable, audit, kind=RecordKind.APPS, name="app", shown=self._app_json)
+        self._apps = Records(durable, audit, kind=APPS, name="app", shown=self._app_json)
         self._enrolments = Records(
-            durable, audit, kind=RecordKind.ENROLMENTS, name="enrolment", shown=_enrolment_json
+            durable, audit, kind=ENROLMENTS, name="enrolment", shown=_enrolment_json
         )
         self._tokens = Records(
-            durable, audit, kind=RecordKind.TOKENS, name="enrolment_token", shown=self._token_json
+            durable, audit, kind=TOKENS, name="enrolment_token", shown=self._token_json
         )
         self._dialled = dialled
         self._durable = durable

@@ -13,9 +13,9 @@ from smartgw.control.api.fields import PageSize as PageSize
 from smartgw.control.api.fields import StoredObject, StoredPage, judged
 from smartgw.control.api.fields import Time as Time
 from smartgw.control.api.fields import unix_of as unix_of
+from smartgw.features.apps.records import check_label_key, check_label_value
 from smartgw.features.apps.terms import TermsForm
 from smartgw.routing.policy import read_sticky
-from smartgw.state.kinds import check_label_key, check_label_value
 
 _LABEL_TEXT = "The label below every base domain. null: the app's id, where that is a DNS label."
 AppStateName = Literal["active", "suspended", "retired"]

@@ -30,6 +30,7 @@ from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.features.apps.describe import match_text, target_text, upstream_text
 from smartgw.features.apps.rule_records import (
     PLATFORM,
+    RULES,
     RulesHead,
     RulesPart,
     cut,
@@ -46,7 +47,6 @@ from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
-from smartgw.state.kinds import RecordKind
 from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.strict_json import parse_object
 
@@ -214,7 +214,7 @@ class RulesApi:
     ) -> None:
         self._durable = durable
         self._plugins = plugins
-        self._records = Records(durable, audit, kind=RecordKind.RULES, name="rules", shown=_summary)
+        self._records = Records(durable, audit, kind=RULES, name="rules", shown=_summary)
         self._aside = TenantExecutor()
         self.bounds: tuple[Bound, ...] = (
             (READ_RULES, self._read),

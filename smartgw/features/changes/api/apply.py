@@ -27,6 +27,7 @@ from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.events import named
 from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.apps.api.rules import advice_for, read_body
+from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import rules_key
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
@@ -66,7 +67,7 @@ from smartgw.state.interface import (
     authorship,
     note_standing,
 )
-from smartgw.state.kinds import App, encode
+from smartgw.state.kinds import encode
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"

@@ -7,11 +7,12 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.gateway_view import GatewayView
+from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.managers import is_live
 from smartgw.features.changes.references import References
 from smartgw.routing.access_policy import OPEN
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.kinds import app_key, app_of_key, subject_of
+from smartgw.state.kinds import subject_of
 
 _SHOWN: Final = 5
 _LISTED: Final = 1_000

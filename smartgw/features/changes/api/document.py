@@ -25,6 +25,7 @@ from smartgw.control.sync.models import ChangeWrite
 from smartgw.features.apps.api.apps import app_of, enrolment_of
 from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RulesHead,
@@ -44,22 +45,14 @@ from smartgw.features.domains.names import WILDCARD, canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key
 from smartgw.features.hosts.api.models import EnrolmentWrite
+from smartgw.features.hosts.records import enrolment_key
 from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import (
-    MAX_BYTES,
-    App,
-    Record,
-    app_key,
-    app_of_key,
-    encode,
-    enrolment_key,
-    key_of,
-)
+from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of
 from smartgw_dns.zones.names import text_of
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_hosts.protocol.ids import check_app_id, check_id

@@ -6,9 +6,9 @@ from smartgw.base.rights import Right
 from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, unknown
 from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.records import app_key
 from smartgw.state.desired import Desired
 from smartgw.state.interface import MAX_CHANGE, DurableState, StateUnavailable
-from smartgw.state.kinds import app_key
 from smartgw_hosts.protocol.ids import check_app_id
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from smartgw.base.rights import Right
 from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, tenant_named, unknown
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord, past_app
@@ -13,7 +14,6 @@ from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import claim_of_key
 from smartgw.state.desired import Desired
 from smartgw.state.interface import DurableState
-from smartgw.state.kinds import App, app_key, app_of_key
 
 
 def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:

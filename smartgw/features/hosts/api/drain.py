@@ -12,7 +12,7 @@ from smartgw.control.api.resources import clash, not_stored
 from smartgw.control.api.responses import ApiError
 from smartgw.control.gateway_view import GatewayView
 from smartgw.features.hosts.api.hosts import HOST, unknown_host
-from smartgw.features.hosts.drain_records import MAX_DRAINS, HostDrain
+from smartgw.features.hosts.records import MAX_DRAINS, HostDrain
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 
 CONFIRM_SECONDS: Final = 5.0

@@ -12,7 +12,7 @@ from smartgw.control.api.fields import Page as Page
 from smartgw.control.api.fields import PageSize as PageSize
 from smartgw.control.api.fields import Time as Time
 from smartgw.control.api.fields import unix_of as unix_of
-from smartgw.features.hosts.token_records import MAX_USES
+from smartgw.features.hosts.records import MAX_USES
 from smartgw.features.hosts.tokens import check_digest
 from smartgw_hosts.protocol.enrolment import check_patterns
 from smartgw_hosts.protocol.identity import PublicKey

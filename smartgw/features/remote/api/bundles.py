@@ -28,8 +28,8 @@ from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.remote.api.gateways import PATH, check_free, signer
 from smartgw.features.remote.authentication import calling_gateway, end_rotation
+from smartgw.features.remote.records import GatewayApart, gateway_key
 from smartgw.features.remote.source import BundleSource
-from smartgw.features.tenants.records import GatewayApart, gateway_key
 from smartgw.state.desired import Desired
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,

@@ -28,15 +28,16 @@ from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updat
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
 from smartgw.control.gateway_view import GatewayView
-from smartgw.features.tenants.records import (
+from smartgw.features.remote.records import (
     DIGEST_PATTERN,
-    MAX_TENANTS,
+    GATEWAYS,
     GatewayApart,
     gateway_key,
     token_digest,
 )
+from smartgw.features.tenants.records import MAX_TENANTS
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.kinds import Record, RecordKind
+from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
 
@@ -155,7 +156,7 @@ class RegistrationsApi:
         self._records = Records(
             durable=lambda: gateway.durable,
             audit=audit,
-            kind=RecordKind.GATEWAYS,
+            kind=GATEWAYS,
             name="gateway",
             shown=_json,
         )

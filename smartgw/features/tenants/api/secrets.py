@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import Secret, check_secret_name, secret_key
+from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
 from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, judged
@@ -27,7 +27,7 @@ from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.api.rights import unknown
 from smartgw.control.gateway_view import GatewayView
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.kinds import Record, RecordKind
+from smartgw.state.kinds import Record
 
 _PATH: Final = "/api/v3/secrets/{secret}"
 
@@ -134,7 +134,7 @@ class SecretsApi:
         self._records = Records(
             durable=lambda: gateway.durable,
             audit=audit,
-            kind=RecordKind.SECRETS,
+            kind=SECRETS,
             name="secret",
             shown=_json,
         )

@@ -10,6 +10,7 @@ from itertools import chain
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.sync.nacks import HasFile, missing_plugin
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import RulesHead, rules_key
 from smartgw.features.changes.references import apps_named
 from smartgw.features.hosts.tokens import EnrolmentToken
@@ -18,7 +19,7 @@ from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
-from smartgw.state.kinds import App, app_key, app_of_key, subject_of
+from smartgw.state.kinds import subject_of
 
 
 class SelfService:

@@ -36,6 +36,7 @@ from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.features.tenants.records import (
     BOUNDS,
     MAX_NETWORKS,
+    TENANTS,
     Tenant,
     check_network,
     check_quota_name,
@@ -46,7 +47,7 @@ from smartgw.features.tenants.records import (
 from smartgw.features.tenants.usage import Ledger
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.kinds import Record, RecordKind
+from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_id
 
 _PATH: Final = "/api/v3/tenants/{tenant}"
@@ -199,7 +200,7 @@ class TenantsApi:
         self._durable = durable
         self._admission = admission
         self._ledger = Ledger()
-        self._records = Records(durable, audit, kind=RecordKind.TENANTS, name="tenant", shown=_json)
+        self._records = Records(durable, audit, kind=TENANTS, name="tenant", shown=_json)
         self.bounds: tuple[Bound, ...] = (
             (LIST_TENANTS, partial(self._records.page, members="tenants")),
             (READ_TENANT, self._read),

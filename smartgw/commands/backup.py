@@ -44,9 +44,11 @@ T = TypeVar("T")
 
 
 def run(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds
     from smartgw.features.backup.archive import BackupError, read_backup, write_backup
     from smartgw.features.backup.sources import from_nats
 
+    load_kinds()
     keys = None
     try:
         if args.verify:

@@ -5,7 +5,7 @@ import json
 from typing import TYPE_CHECKING
 
 from smartgw.cli.parser import argument
-from smartgw.features.backup.cli.backup import CONFIG, JSON, load_settings, with_nats
+from smartgw.commands.backup import CONFIG, JSON, load_settings, with_nats
 from smartgw.state.buckets import BucketKind
 
 if TYPE_CHECKING:

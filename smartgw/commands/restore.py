@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import argument
-from smartgw.features.backup.cli.backup import CONFIG, JSON, load_settings, local_keys, with_nats
+from smartgw.commands.backup import CONFIG, JSON, load_settings, local_keys, with_nats
 from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
@@ -61,8 +61,10 @@ ARGUMENTS = (
 
 
 def run(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds
     from smartgw.features.backup.archive import BackupError, read_backup
 
+    load_kinds()
     if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
         args.usage_error("give exactly one of FILE, --from-gateway and --empty")
     if args.force and args.file is None:

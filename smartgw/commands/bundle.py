@@ -65,9 +65,11 @@ def _make(args: argparse.Namespace) -> int:
 
 
 def _check(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds
     from smartgw.control.sync.nacks import missing_plugin
     from smartgw.features.remote.verify import Addressee, TakenBundle
 
+    load_kinds()
     addressee = Addressee(args.cluster, args.gateway, args.key)
     try:
         seen = HighestSeen(args.seen, args.seen_version)
@@ -93,6 +95,9 @@ def _check(args: argparse.Namespace) -> int:
 
 
 def _diff(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds
+
+    load_kinds()
     old = _parsed(_read(args.file), args.file)
     if args.other is not None:
         new = _parsed(_read(args.other), args.other)
@@ -111,11 +116,12 @@ def _diff(args: argparse.Namespace) -> int:
 
 
 def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
-    from smartgw.state.kinds import RecordKind, kind_of, subject_of
+    from smartgw.features.apps.rule_records import RULE_PARTS
+    from smartgw.state.kinds import kind_of, subject_of
 
     for key in keys:
         # Their head changes with them, and shows the whole document.
-        if kind_of(key) != RecordKind.RULE_PARTS:
+        if kind_of(key) != RULE_PARTS:
             before, after = _content(old, key), _content(new, key)
             yield {"key": key, "record": subject_of(key), "before": before, "after": after}
 
