@@ -99,7 +99,6 @@ from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.opening import PLACE_BYTES
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.acme.orders import CertificateOrders
     from smartgw.features.certificates.wiring import OrderedCertificates
     from smartgw.features.domains.service import DomainWatcher
     from smartgw_certs.pending import PendingOrder
@@ -493,7 +492,7 @@ class SmartGateway:
         before, shared = self._certificates, self._shared
         named = settings.listen.https and settings.section(CertsConfig).authorities
         if before is not None and named:
-            before.orders.configure()
+            before.scheduler.configure()
         elif before is not None:
             self._certificates = None
             await before.stop()
@@ -716,9 +715,9 @@ class SmartGateway:
         return self._domains
 
     @property
-    def certificates(self) -> "CertificateOrders | None":
+    def certificates(self) -> "OrderedCertificates | None":
         """Orders certificates; None without a certificate authority."""
-        return None if self._certificates is None else self._certificates.orders
+        return self._certificates
 
     @property
     def reserved(self) -> Reserved:

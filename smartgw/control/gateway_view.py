@@ -24,7 +24,7 @@ from smartgw_hosts.registry.records import HostRecord
 
 if TYPE_CHECKING:
     from smartgw.control.health.monitor import ProblemWatch
-    from smartgw.features.certificates.acme.orders import CertificateOrders
+    from smartgw.features.certificates.wiring import OrderedCertificates
     from smartgw.features.domains.service import DomainWatcher
     from smartgw.features.tunnels.service import HostTunnels
 
@@ -90,7 +90,7 @@ class GatewayView(Protocol):
         """Checks the proofs of custom domains; None without a store."""
 
     @property
-    def certificates(self) -> "CertificateOrders | None":
+    def certificates(self) -> "OrderedCertificates | None":
         """Orders certificates; None without a certificate authority."""
 
     @property

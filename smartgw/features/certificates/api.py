@@ -17,8 +17,8 @@ from smartgw.features.probes.findings import fingerprint
 from smartgw.state.interface import Conflict, StateUnavailable
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.acme.orders import CertificateOrders
     from smartgw.features.certificates.records import CertificateRecord
+    from smartgw.features.certificates.wiring import OrderedCertificates
 
 
 _MOST_CHARACTERS, _MOST_OF_KEY = 24_000, 4_096
@@ -143,7 +143,7 @@ class CertificateControl:
     """
 
     def __init__(
-        self, certificates: "Callable[[], CertificateOrders | None]", audit: Audit
+        self, certificates: "Callable[[], OrderedCertificates | None]", audit: Audit
     ) -> None:
         self._certificates = certificates
         self._audit = audit
@@ -153,7 +153,7 @@ class CertificateControl:
             (REPLACE_CERTIFICATE, self._replace),
         )
 
-    def _orders(self) -> "CertificateOrders":
+    def _orders(self) -> "OrderedCertificates":
         orders = self._certificates()
         if orders is None:
             message = "no authority is named; write certs.authorities into the configuration"
@@ -167,23 +167,21 @@ class CertificateControl:
         found = [
             dict(one)
             | {name: one[name] and rfc3339(one[name]) for name in ("not_after", "next_at", "since")}
-            for one in await orders.listed()
+            for one in await orders.view.listed()
         ]
-        accounts, roots = dict(orders.authorities.urls()), orders.authorities.roots(signed or None)
-        left = orders.second_key_secrets
         return Reply(
             {
                 "certificates": found,
-                "accounts": accounts,
-                "roots": roots,
-                "second_key_secrets": left,
+                "accounts": dict(orders.runner.authorities.urls()),
+                "roots": orders.runner.authorities.roots(signed or None),
+                "second_key_secrets": orders.rotation.left,
             }
         )
 
     async def _renew(self, call: Call) -> Reply:
         name = call.path["hostname"].lower()
         try:
-            known = await self._orders().renew(name)
+            known = await self._orders().runner.renew(name)
         except Conflict:
             message = f"the certificate of {name} is being ordered; look again in a minute"
             raise ApiError(409, "being_ordered", message) from None
@@ -201,7 +199,7 @@ class CertificateControl:
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
         wanted: CertificateWrite = call.body
         try:
-            before, after = await self._orders().bring(
+            before, after = await self._orders().runner.upload(
                 name, wanted.certificate.encode(), wanted.key.encode()
             )
         except CertificateRefused as refused:

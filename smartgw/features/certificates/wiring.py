@@ -1,24 +1,29 @@
 """Connects the parts that order certificates: the bus connection, the bucket and the orders."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.authorities import Authorities
 from smartgw.features.certificates.acme.dns_challenge import DnsProofs
-from smartgw.features.certificates.acme.orders import CertificateOrders
+from smartgw.features.certificates.acme.inventory import CertificateInventory
+from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.certificates.acme.preflight import OwnLook
 from smartgw.features.certificates.acme.propagation import Witness, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
+from smartgw.features.certificates.acme.scheduler import OrderScheduler
 from smartgw.features.certificates.data.cache import SleepingCertificates
+from smartgw.features.certificates.rotation import KeyRotation
 from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.status import CertificateStatus
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.buckets import BucketKind
@@ -40,7 +45,8 @@ _SELDOM: Final = 12
 class OrderedCertificates:
     """Create it, `start` it, pass each change of the shared state, and `stop` it.
 
-    `brought` and `serve` are as in `orders.CertificateOrders`, `shown` as in `witnesses.Witnesses`.
+    `brought` returns the certificates in the operator's files. `serve` is as in `OrderScheduler`,
+    and `shown` as in `Witnesses`.
     """
 
     def __init__(
@@ -83,23 +89,31 @@ class OrderedCertificates:
         authorities = Authorities(settings, self._bucket, vault, time.time)
         orderer = Orderer(settings, authorities, vault, proofs, looks, self._witnesses, time.time)
         self._windows = RenewalWindows(self._bucket, authorities, self._witnesses, time.time)
-        self.orders = CertificateOrders(
+        inventory = CertificateInventory(self._bucket, desired)
+        self.runner = OrderRunner(
             settings,
-            self._bucket,
-            vault,
-            proofs,
-            orderer,
-            self._witnesses,
-            self._windows,
-            self._sleeping,
-            desired,
-            brought,
-            partial(serve, self._records.path),
+            inventory,
+            vault=vault,
+            proofs=proofs,
+            orderer=orderer,
+            cache=self._sleeping,
+            uploaded=brought,
         )
+        self.scheduler = OrderScheduler(
+            settings,
+            inventory,
+            self.runner,
+            witnesses=self._witnesses,
+            windows=self._windows,
+            serve=partial(serve, self._records.path),
+        )
+        self.view = CertificateStatus(inventory, self.runner, self._sleeping)
+        self.rotation = KeyRotation(self._bucket, vault, self._witnesses)
 
     async def start(self) -> None:
         """Start to order in the background."""
-        self.orders.start()
+        self.scheduler.start()
+        self.rotation.start()
         self._witnesses.start()
         self._windows.start()
         self._bucket.start()
@@ -107,11 +121,12 @@ class OrderedCertificates:
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
-        self.orders.follow(desired, difference)
+        self.scheduler.follow(difference)
 
     async def hand_over(self) -> None:
         """Stop ordering and write pending changes, because the next generation takes over."""
-        await self.orders.stop()
+        await self.scheduler.stop()
+        await self.rotation.stop()
         await self._witnesses.stop()
         await self._windows.stop()
         await self._bucket.stop()
@@ -125,10 +140,18 @@ class OrderedCertificates:
         if self._scratch is not None:
             self._scratch.remove()
 
+    def status(self) -> dict[str, Any]:
+        """Return the section of the status."""
+        return self.scheduler.overview.status(time.time())
+
+    def families(self) -> Iterable[Family]:
+        """Return the metrics."""
+        return self.scheduler.overview.families(time.time())
+
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""
         yield from self._bucket.faults()
-        yield from self.orders.faults()
+        yield from self.view.faults()
         if fault := self._unkept or self._bucket.unkept:
             yield PartFault(DISK_FULL, {"why": f"the certificates {fault}"})
 
@@ -144,7 +167,7 @@ class OrderedCertificates:
         return KeptRecords(self._scratch.path / FILE)
 
     def _changed(self, keys: Collection[str]) -> None:
-        self.orders.changed(keys)
+        self.scheduler.changed(keys)
         if not keys:
             # All of it is known: from now on others wait for this gateway, too.
             self._witnesses.confirm(self._bucket.known[1])

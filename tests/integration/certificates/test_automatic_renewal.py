@@ -26,7 +26,13 @@ from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
 from smartgw.features.apps.records import register
 from smartgw.features.certificates import rotation
-from smartgw.features.certificates.acme import authorities, orders, renewal_windows
+from smartgw.features.certificates.acme import (
+    authorities,
+    inventory,
+    orders,
+    renewal_windows,
+    scheduler,
+)
 from smartgw.features.certificates.acme import propagation as witnesses
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
@@ -69,7 +75,7 @@ class Gateway:
     """The certificate service of one gateway, wired as in production.
 
     Attributes:
-        settings: The current settings. Call `orders.configure()` after replacing them.
+        settings: The current settings. Call `scheduler.configure()` after replacing them.
         files: The operator's certificates from `certs.files`.
         pending: The orders whose challenges the gateway currently answers, by record key.
     """
@@ -92,7 +98,8 @@ class Gateway:
             serve=self._serve,
             shown=lambda: lambda: True,
         )
-        self.orders = self.service.orders
+        self.orders = self.service.runner
+        self.scheduler = self.service.scheduler
         self.bucket = self.service._bucket
 
     def _serve(self, _records: Path, changes: Mapping[str, PendingOrder | None]) -> None:
@@ -129,12 +136,12 @@ class Gateway:
 
     async def listed(self, name: str = NAME) -> dict[str, Any]:
         """Return what the API reports for a name."""
-        return next(entry for entry in await self.orders.listed() if entry["name"] == name)
+        return next(entry for entry in await self.service.view.listed() if entry["name"] == name)
 
     def serve_hostnames(self, *hostnames: str) -> None:
         """Change the gateway's hostnames, as a configuration reload does."""
         self.settings = self.settings.model_copy(update={"hostnames": hostnames})
-        self.orders.configure()
+        self.scheduler.configure()
 
     async def add_app(self, tenant: str, hostname: str) -> None:
         """Register an app of a tenant with one hostname."""
@@ -144,7 +151,7 @@ class Gateway:
 
     def pauses(self, tenant: str = "") -> int:
         """Return how many times in a row a tenant's orders, or all orders, have been paused."""
-        return self.orders._pauses.get(tenant, orders._NO_PAUSE).count
+        return self.orders.pause_of(tenant).count
 
     def problems(self, name: str = NAME) -> dict[ProblemType, Any]:
         faults = self.service.faults()
@@ -213,6 +220,7 @@ class Fleet:
 @pytest.fixture
 async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     monkeypatch.setattr(orders, "SPREAD", 0.05)
+    monkeypatch.setattr(scheduler, "SPREAD", 0.05)
     async with Nats(jetstream=True) as nats:
         fleet = Fleet(nats)
         with contextlib.closing(fleet.resolver):
@@ -256,7 +264,7 @@ async def test_a_reload_updates_the_contact_address(
     accounts = gateway.orders.authorities.urls()
     certs = gateway.settings.section(CertsConfig).model_copy(update={"contact": "ops@example.com"})
     gateway.settings = gateway.settings.model_copy(update={"certs": certs})
-    gateway.orders.configure()
+    gateway.scheduler.configure()
     await until(lambda: "sent certs.contact" in caplog.text)
     assert gateway.orders.authorities.urls() == accounts
     updated = await gateway.orders.authorities.account(pebble.directory)
@@ -279,9 +287,9 @@ async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet)
         (leaf + issuer.root * 9 + stray, "11 certificates"),
     ):
         with pytest.raises(CertificateRefused, match=message):
-            await gateway.orders.bring(name, chain, key)
+            await gateway.orders.upload(name, chain, key)
     assert gateway.record(name).id == ordered.id
-    await gateway.orders.bring(name, issuer.root + leaf + issuer.root, key)
+    await gateway.orders.upload(name, issuer.root + leaf + issuer.root, key)
     await gateway.certificate(name, after=ordered)
 
 
@@ -297,7 +305,7 @@ async def test_renewal_is_planned_with_a_third_of_the_lifetime_left(
     planned = set()
     for gateway in gateways:
         record = await gateway.certificate()
-        await until(lambda: NAME not in gateway.orders._attempts)  # noqa: B023 - awaited here
+        await until(lambda: NAME not in gateway.scheduler._attempts)  # noqa: B023 - awaited here
         listed = await gateway.listed()
         assert listed["state"] == "valid"
         assert 0.599 < life_fraction(record, listed["next_at"]) < 0.667
@@ -325,24 +333,24 @@ async def test_an_uploaded_certificate_is_replaced_only_in_its_last_sixth(fleet:
     gateway = await fleet.start(hostnames=[name])
     await gateway.certificate(name)
 
-    await gateway.orders.bring(name, *issue(name, age=0.75))
+    await gateway.orders.upload(name, *issue(name, age=0.75))
     uploaded = await gateway.wait_for(lambda record: record.by_operator, name)
     next_at = (await gateway.listed(name))["next_at"]
     assert life_fraction(uploaded, next_at) == pytest.approx(5 / 6, abs=0.001)
 
-    await gateway.orders.bring(name, *issue(name, age=0.9))
+    await gateway.orders.upload(name, *issue(name, age=0.9))
     await gateway.wait_for(lambda record: record.authority == "local", name)
 
 
 async def test_a_name_gets_a_certificate_when_its_file_no_longer_covers_it(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(orders, "COVERED", 0.1)
+    monkeypatch.setattr(orders, "COVERED_SECONDS", 0.1)
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[])
     gateway.files = [read(*issue(name, age=0.5), time.time())]
     gateway.serve_hostnames(name)
-    await until(lambda: gateway.orders._reason(name) == "covered")
+    await until(lambda: gateway.service.view._describe(name)["reason"] == "covered")
     assert not gateway.record(name).chain
     assert not gateway.problems(name)
 
@@ -357,7 +365,7 @@ async def test_an_unused_certificate_is_kept_until_30_days_after_it_expires(flee
     record = await gateway.certificate(name)
 
     gateway.serve_hostnames()
-    assert gateway.orders._planned[name] == record.not_after + 30 * DAY
+    assert gateway.scheduler._inventory.planned[name] == record.not_after + 30 * DAY
 
     await gateway.store(replace(record, not_after=int(time.time()) - 30 * DAY + 1))
     await gateway.wait_for(lambda record: not record.chain, name)
@@ -425,8 +433,9 @@ async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.6: an outage is not a failure of the name."""
-    monkeypatch.setattr(orders, "LONGEST_REST", 0.5)
-    monkeypatch.setattr(orders, "AGAIN", 0.1)
+    monkeypatch.setattr(orders, "MAX_PAUSE_SECONDS", 0.5)
+    monkeypatch.setattr(orders, "RECHECK_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "RECHECK_SECONDS", 0.1)
     ca = Pebble(PEBBLE_VA_ALWAYS_VALID="1")
     gateway = await fleet.start(ca)
     await until(lambda: gateway.pauses() >= 2)
@@ -592,7 +601,7 @@ async def test_stalled_validations_of_a_tenant_delay_nobody_else(
     monkeypatch.setattr(acme.client.ClientV2, "poll_authorizations", stall)
     gateway = await fleet.start(pebble, hostnames=[])
     try:
-        for number in range(2 * orders.AT_ONCE):
+        for number in range(2 * scheduler.MAX_ATTEMPTS):
             await gateway.add_app("noisy", f"noisy{number}.example.com")
         await until(stalled.is_set)
         await gateway.add_app("quiet", "quiet.example.com")
@@ -637,7 +646,7 @@ async def test_a_backlog_of_changes_does_not_hold_up_orders(fleet: Fleet) -> Non
     await gateway.certificate(BASE_DOMAIN)
 
     def keep_writing(key: str) -> None:
-        gateway.orders._backlog.add(keep_writing, [key])
+        gateway.scheduler._backlog.add(keep_writing, [key])
 
     keep_writing("noisy")
     gateway.serve_hostnames(PRIVATE_CA_NAME)
@@ -660,7 +669,7 @@ async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
     with pytest.raises(Conflict):
         await gateway.orders.renew(name)
 
-    monkeypatch.setattr(orders, "LOST_AFTER", 1.0)
+    monkeypatch.setattr(inventory, "LOST_AFTER", 1.0)
     monkeypatch.setattr(lease, "LOST_AFTER", 1.0)
     await gateway.store(CertificateRecord((name,), holder="dead"))
     assert not (await gateway.certificate(name)).holder
@@ -707,7 +716,7 @@ async def test_private_keys_are_encrypted_again_after_a_key_rotation(
     await fleet.stop(old)
 
     gateway = await fleet.start(hostnames=[name], keys=["new", "old"])
-    await until(lambda: gateway.orders.second_key_secrets == 0)
+    await until(lambda: gateway.service.rotation.left == 0)
     after = gateway.record(name)
     assert after.id == before.id
     assert sealed_by(after.key) != sealed_by(before.key)

@@ -25,7 +25,7 @@ from smartgw.control.health.history import Course, ProblemHistory
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers
-from smartgw.features.certificates.acme.orders import CertificateOrders
+from smartgw.features.certificates.wiring import OrderedCertificates
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.monitor import HostWatch
@@ -201,7 +201,7 @@ class FakeGateway:
     rollouts: None = None
     probes: None = None
     domains: DomainWatcher | None = None
-    certificates: CertificateOrders | None = None
+    certificates: OrderedCertificates | None = None
     reserved: Reserved = field(default_factory=lambda: Reserved.of(["smart-app.test"], []))
     settings: Settings = SETTINGS
     rates: RatesConfig = field(default_factory=RatesConfig)

@@ -1,0 +1,92 @@
+"""The certificates that the gateways need, and their stored records (contract 9.2)."""
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.sites import Site, TenantSites
+from smartgw.state.desired import Desired
+from smartgw.state.side_bucket import RecordBucket
+from smartgw_certs.admission import Obstacle
+from smartgw_certs.lease import LOST_AFTER
+
+PLATFORM: Final = ""
+"""Stands in for a tenant, for the gateway's own names and for apps without a tenant."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCertificate:
+    """A certificate record, with the Unix time and the revision of its last write."""
+
+    record: CertificateRecord
+    written: float = 0.0
+    revision: int = 0
+    exists: bool = True
+
+    @property
+    def held_until(self) -> float:
+        """The Unix time at which the lease of its order expires, or 0 without an order."""
+        return self.written + LOST_AFTER if self.record.holder else 0.0
+
+
+class CertificateInventory:
+    """The state that the scheduler, the order runner and the status view share.
+
+    Certificates are identified by their first hostname.
+
+    Attributes:
+        own: The certificates for the gateway's own hostnames.
+        tenants: The certificates for apps.
+        planned: The Unix time of each name's next check.
+        obstacles: Why the last check of a name did not start an order.
+        newer: The keys of records from a later gateway version, which must not be overwritten.
+    """
+
+    def __init__(self, bucket: RecordBucket, desired: Callable[[], Desired]) -> None:
+        self.bucket = bucket
+        self.desired = desired
+        self.own: dict[str, Site] = {}
+        self.tenants = TenantSites()
+        self.planned: dict[str, float] = {}
+        self.obstacles: dict[str, Obstacle] = {}
+        self.newer: set[str] = set()
+
+    def site(self, name: str) -> Site | None:
+        """Return the required certificate with this name, or None if it is not needed."""
+        return self.own.get(name) or self.tenants.sites.get(name)
+
+    def tenant(self, site: Site | None) -> str:
+        """Return the tenant that an order is charged to, or `PLATFORM`."""
+        app = None if site is None or site.app_id is None else self.desired().app(site.app_id)
+        return PLATFORM if app is None or app.belongs_to == DEFAULT_TENANT else app.belongs_to
+
+    def read(self, key: str) -> StoredCertificate | None:
+        """Return the record with this key, or None. Raises ValueError if it is invalid."""
+        entry = self.bucket.records.get(key)
+        if entry is None or entry.value is None:
+            return None
+        record = CertificateRecord.decode(key, entry.value)
+        return StoredCertificate(record, written=entry.time, revision=entry.revision)
+
+    def get(self, name: str) -> StoredCertificate:
+        """Return the record of a name, or an empty record if no valid one exists."""
+        # An invalid record was logged when it arrived.
+        with contextlib.suppress(ValueError):
+            if stored := self.read(certificate_key(name)):
+                return stored
+        site = self.site(name)
+        return StoredCertificate(CertificateRecord(site.names if site else (name,)), exists=False)
+
+    async def write(self, name: str, record: CertificateRecord | None) -> None:
+        """Replace the last known record of a name, or delete it if `record` is None.
+
+        Raises:
+            Conflict: Another gateway has written the record in the meantime.
+            StateUnavailable: The write may not have been stored.
+        """
+        key = certificate_key(name)
+        value = None if record is None else record.encode()
+        await self.bucket.write(key, value, self.bucket.revision(key))

@@ -1,0 +1,285 @@
+"""Tracks when each certificate is due, and starts its order (contract 9.2, 9.3).
+
+All gateways compute the same due times from the same records.
+"""
+
+import asyncio
+import heapq
+import logging
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+from smartgw.base.settings.load import Settings
+from smartgw.features.certificates.acme.backlog import Backlog
+from smartgw.features.certificates.acme.dns_challenge import SPREAD
+from smartgw.features.certificates.acme.inventory import (
+    PLATFORM,
+    CertificateInventory,
+    StoredCertificate,
+)
+from smartgw.features.certificates.acme.orders import RECHECK_SECONDS, OrderRunner
+from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
+from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
+from smartgw.features.certificates.overview import Overview
+from smartgw.features.certificates.records import (
+    ACCOUNT,
+    CERTIFICATES,
+    NewerVersion,
+    certificate_key,
+    name_of,
+)
+from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.certificates.sites import own_sites
+from smartgw.features.domains.scheduler import LookTurns
+from smartgw.state.desired import StateDifference
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.side_bucket import TELL_SECONDS
+from smartgw_certs.admission import Obstacle
+from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.tasks import end, wait_at_most
+
+MAX_ATTEMPTS: Final = 16
+"""Concurrent attempts for apps, of which one tenant gets half at most. The gateway's own names
+need no slot."""
+RETENTION_SECONDS: Final = 30 * 86_400.0
+"""Seconds after its expiry until a certificate that is no longer needed is deleted."""
+_MAX_STALE: Final = 1_000
+"""Outdated entries that the queue may hold before it is rebuilt."""
+_BATCH: Final = 50
+
+_log = logging.getLogger(__name__)
+
+
+class OrderScheduler:
+    """Follows the settings, the shared state and the bucket. Create it in its event loop.
+
+    Args:
+        serve: Passes pending orders to all processes, by record key.
+
+    Attributes:
+        overview: The number of certificates in each state.
+    """
+
+    def __init__(
+        self,
+        settings: Callable[[], Settings],
+        inventory: CertificateInventory,
+        runner: OrderRunner,
+        *,
+        witnesses: Witnesses,
+        windows: RenewalWindows,
+        serve: Callable[[Mapping[str, PendingOrder | None]], None],
+    ) -> None:
+        self.overview = Overview()
+        self._settings = settings
+        self._inventory = inventory
+        self._runner = runner
+        self._witnesses = witnesses
+        self._windows = windows
+        self._serve = serve
+        self._wake = asyncio.Event()
+        # Cached certificates are served at once, so planning can wait until the gateway is ready.
+        self._backlog = Backlog(self._wake.set, TELL_SECONDS if inventory.bucket.known[1] else 0.0)
+        self._pending: dict[str, PendingOrder] = {}
+        self._queue: list[tuple[float, str]] = []
+        self._attempts: dict[str, asyncio.Task[None]] = {}
+        self._slots = LookTurns(MAX_ATTEMPTS)
+        self._task: asyncio.Task[None] | None = None
+        self._registering: asyncio.Task[None] | None = None
+        self._registered_contact: str | None = None
+
+    def start(self) -> None:
+        """Start to order certificates."""
+        self._serve({})
+        self.configure()
+        self._task = asyncio.create_task(self._run(), name="certificates")
+
+    async def stop(self) -> None:
+        """Stop. Another gateway takes over the orders in progress."""
+        self._backlog.stop()
+        await end(*self._attempts.values(), self._task, self._registering)
+
+    def configure(self) -> None:
+        """Apply the gateway's hostnames and contact address from changed settings."""
+        settings = self._settings()
+        own = {site.names[0]: site for site in own_sites(settings.base_domains, settings.hostnames)}
+        removed = self._inventory.own.keys() - own.keys()
+        self._inventory.own = own
+        # A removed name that kept its renewal time would have its certificate deleted at that time.
+        for name in (*own, *removed):
+            self._plan(name)
+        self._wake.set()
+
+    def follow(self, difference: StateDifference) -> None:
+        """Apply a change of the shared state."""
+        self._backlog.add(self._follow_domain, difference.domains)
+        self._backlog.add(self._follow_app, difference.apps)
+        if difference.zones:
+            # A new zone may be able to answer a DNS challenge.
+            self._runner.zone_changes += 1
+            for name, obstacle in [*self._inventory.obstacles.items()]:
+                if obstacle is Obstacle.NO_WAY:
+                    self._plan(name, time.time() + SPREAD)
+
+    def _follow_domain(self, key: str) -> None:
+        base = self._settings().base_domains[0]
+        for name in self._inventory.tenants.follow_domain(self._inventory.desired(), key, base):
+            self._plan(name)
+
+    def _follow_app(self, app_id: str) -> None:
+        for name in self._inventory.tenants.follow_app(self._inventory.desired(), app_id):
+            self._plan(name)
+
+    def changed(self, keys: Collection[str]) -> None:
+        """Apply changed records of the bucket: a single one at once, many in the background."""
+        if len(keys) == 1:
+            self._record_changed(*keys, fresh=True)
+        else:
+            self._backlog.add(self._record_changed, keys)
+        self._wake.set()
+
+    def _record_changed(self, key: str, *, fresh: bool = False) -> None:
+        if key.startswith(f"{GATEWAYS}."):
+            self._witnesses.changed(key)
+        if key == ACCOUNT and self._registering is not None and self._registering.done():
+            self._registering = None  # a restore may have brought back another account
+        if not key.startswith(f"{CERTIFICATES}."):
+            return
+        name = name_of(key)
+        stored = None
+        self._inventory.newer.discard(key)
+        try:
+            stored = self._inventory.read(key)
+        except ValueError as error:
+            _log.error("certificates: the record of %s is ignored: %s", name, error)
+            if isinstance(error, NewerVersion):
+                self._inventory.newer.add(key)
+        self._plan(name, stored=stored)
+        if stored is not None:
+            self._runner.recent.note(stored.record, time.time())
+            self._windows.follow(stored.record, fresh=fresh)
+        self._serve_challenges(key, stored)
+
+    def _serve_challenges(self, key: str, stored: StoredCertificate | None) -> None:
+        """Answer the challenges of an order in progress, and confirm that to its gateway."""
+        if stored is None or not (stored.record.holder or stored.record.answers):
+            if self._pending.pop(key, None) is not None:
+                self._serve({key: None})
+            return
+        record = stored.record
+        order = PendingOrder(record.names if record.holder else (), dict(record.answers))
+        if order != self._pending.get(key):
+            self._pending[key] = order
+            self._serve({key: order})
+        if record.answers and record.holder != self._settings().gateway:
+            if record.looking:
+                self._witnesses.look(record.holder, record.names[0], *record.answers[0])
+            else:
+                self._witnesses.confirm(stored.revision)
+
+    def _plan(
+        self, name: str, earliest: float = 0.0, *, stored: StoredCertificate | None = None
+    ) -> None:
+        """Schedule the next check of a name. `stored` is its record, if that was just read."""
+        inventory = self._inventory
+        stored = stored or inventory.get(name)
+        now = time.time()
+        if inventory.site(name) is None or certificate_key(name) in inventory.newer:
+            inventory.obstacles.pop(name, None)
+            self.overview.note(name, None, now)
+            if not stored.exists:
+                inventory.planned.pop(name, None)
+                return
+            due = (stored.record.not_after or stored.written) + RETENTION_SECONDS
+        else:
+            covered = inventory.obstacles.get(name) is Obstacle.COVERED
+            self.overview.note(name, None if covered else stored.record, now)
+            # The DNS record of a new name may not have reached every gateway yet.
+            due = stored.record.next_at(int(now)) if stored.exists else now + SPREAD
+            due = max(due, stored.held_until)
+        inventory.planned[name] = max(now, earliest, due)
+        heapq.heappush(self._queue, (inventory.planned[name], name))
+        if len(self._queue) > 2 * len(inventory.planned) + _MAX_STALE:
+            self._queue = [(at, name) for name, at in inventory.planned.items()]
+            heapq.heapify(self._queue)
+        self._wake.set()
+
+    async def _run(self) -> None:
+        bucket = self._inventory.bucket
+        caught_up = False
+        while True:
+            self._wake.clear()
+            now = time.time()
+            wait = RECHECK_SECONDS
+            # Only the first backlog holds up orders: a tenant that keeps writing can refill it.
+            caught_up = caught_up or (bucket.loaded and not self._backlog)
+            current = caught_up and bucket.loaded and not bucket.fault
+            if current and now >= self._runner.pause_of(PLATFORM).until:
+                self._register_accounts()
+                self._start_due(now)
+                if self._queue:
+                    wait = min(wait, self._queue[0][0] - now)
+            await wait_at_most(self._wake, wait)
+
+    def _register_accounts(self) -> None:
+        """Register with the CAs once, and again when the contact address changes."""
+        contact = self._settings().section(CertsConfig).contact
+        if self._registering is None or contact != self._registered_contact:
+            if self._registering is not None:
+                self._registering.cancel()
+            self._registered_contact = contact
+            registering = self._runner.authorities.register()
+            self._registering = asyncio.create_task(registering, name="acme accounts")
+
+    def _start_due(self, now: float) -> None:
+        """Queue the names that are due, and start attempts while their tenants have slots."""
+        for _ in range(_BATCH):
+            if not self._queue or self._queue[0][0] > now:
+                break
+            at, name = heapq.heappop(self._queue)
+            if self._inventory.planned.get(name) != at or name in self._attempts:
+                continue
+            site = self._inventory.site(name)
+            if site is not None and site.app_id is None:
+                self._start(name, slot=None)
+            else:
+                app_id = "" if site is None else site.app_id or ""
+                self._slots.wait(self._inventory.tenant(site), name, app_id=app_id)
+        while (waiting := self._slots.begin()) is not None:
+            tenant, name = waiting
+            planned = self._inventory.planned.get(name)
+            # The name may have been removed or postponed while it was queued.
+            if planned is None or planned > now or name in self._attempts:
+                self._slots.end(tenant)
+            else:
+                self._start(name, slot=tenant)
+
+    def _start(self, name: str, *, slot: str | None) -> None:
+        attempt = self._attempt(name, slot)
+        self._attempts[name] = asyncio.create_task(attempt, name="certificate attempt")
+
+    async def _attempt(self, name: str, slot: str | None) -> None:
+        """Order a certificate or delete an obsolete one, and plan the next check.
+
+        `slot` is the tenant whose slot the attempt holds, or None.
+        """
+        # The name may change meanwhile, so check it again soon.
+        delay = SPREAD
+        try:
+            if (site := self._inventory.site(name)) is not None:
+                delay = await self._runner.run(site)
+            # The backlog may hold the name's domain.
+            elif self._inventory.get(name).exists and not self._backlog:
+                await self._inventory.write(name, None)
+        except (Conflict, StateUnavailable) as error:
+            _log.info("certificates: the order for %s is given up: %s", name, error)
+        except Exception:  # one name must not end the orders of all others
+            _log.exception("certificates: an order failed")
+            delay = RECHECK_SECONDS
+        finally:
+            del self._attempts[name]
+            if slot is not None:
+                self._slots.end(slot)
+            self._wake.set()
+        self._plan(name, time.time() + delay)
