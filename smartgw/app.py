@@ -9,7 +9,6 @@ import contextlib
 import errno
 import logging
 import os
-import secrets
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -25,7 +24,6 @@ from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, Readiness, ju
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.base.settings.load import Settings, split_host_port
-from smartgw.base.telemetry.counters import Counters, exported
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import OF_THE_GATEWAY, PartFault
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
@@ -46,10 +44,12 @@ from smartgw.control.health.root_cause import judge as judge_problems
 from smartgw.control.health.status import Facts, families, sections
 from smartgw.control.sync.applier import Acceptance
 from smartgw.control.workers import handover
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.control.workers.embedded_valkey import CounterStore
-from smartgw.control.workers.pool import WorkerPool
+from smartgw.control.workers.pool import create_data_plane
 from smartgw.control.workers.reload import Reloads, merge
 from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.changes.feature import ChangesFeature
@@ -75,12 +75,14 @@ from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.tenants.checks import tenant_checks
 from smartgw.features.tenants.feature import TenantsFeature
+from smartgw.features.tunnels.data.topics import HANDOVER_BEGAN, PLACES
 from smartgw.features.tunnels.feature import TunnelsFeature
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.proxy.explain import Question
 from smartgw.proxy.limits.meter import Meter
-from smartgw.proxy.worker.data_plane import LocalDataPlane, own_endpoints
+from smartgw.proxy.worker import topics
+from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import HostUpdate
@@ -96,7 +98,6 @@ from smartgw.transport.upstream.peer_reach import PeerReach
 from smartgw_hosts.bus.client import Bus
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord
-from smartgw_hosts.tunnel.opening import PLACE_BYTES
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.wiring import OrderedCertificates
@@ -124,6 +125,7 @@ PROBLEM_TYPES = sorted(
     (*CORE_PROBLEMS, *(one for feature in FEATURES for one in feature.problems)),
     key=lambda one: one.id,
 )
+DATA_MODULES = tuple(feature.data for feature in FEATURES if feature.data)
 
 _SETTLE_MARGIN = 1.0
 _BIND_SECONDS = 5.0
@@ -163,7 +165,6 @@ class SmartGateway:
         self._pool = self._state.pool
         self.tunnels = HostTunnels(self, self._state)
         self._hosts = KnownHosts(self._state, self.tunnels.hosts, self._update, self._route)
-        self._place_id = secrets.token_hex(PLACE_BYTES)
         self._shared: FollowedState | None = None
         self._dns: Nameserver | None = None
         self._domains: DomainWatcher | None = None
@@ -177,8 +178,7 @@ class SmartGateway:
         self._discovery: Discovery | None = None
         self._listeners: Listeners | None = None
         self._counting = CounterStore(settings)
-        self._local_plane: LocalDataPlane | None = None
-        self._worker_pool: WorkerPool | None = None
+        self._plane: DataPlane | None = None
         self._offer: handover.Offer | None = None
         self._credentials = Credentials(settings.auth, Operator(), partial(own_identity, settings))
         self._changes = ChangeLog()
@@ -266,9 +266,8 @@ class SmartGateway:
         await self._wait_for(taking.hosts)
         if taking.has_directory:
             self._require_directory()
-        if self._worker_pool is not None:
-            # The one before ends for us: not for workers that have died meanwhile.
-            await self._worker_pool.there()
+        # The previous generation must not stop while one of our workers is being replaced.
+        await self._data_plane.there()
         await taking.sync(self.own_places)
         self.tunnels.expect(taking.dialled)
         if taking.dialled:
@@ -300,13 +299,13 @@ class SmartGateway:
         plane = self._data_plane
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HANDOVER_SECONDS / 2):
-                if self._worker_pool is not None:
-                    await self._worker_pool.in_force()
-                    await self._worker_pool.refresh()
+                if plane.slots:
+                    await plane.in_force()
+                    await plane.refresh()
                 while plane.filling:
                     await asyncio.sleep(0.05)
                     await self.refresh()
-        plane.expect_tunnels()
+        plane.broadcast(HANDOVER_BEGAN, None)
 
     async def _start_parts(self, listeners: Listeners, *, reporting: bool) -> None:
         await self._counting.start()
@@ -314,31 +313,14 @@ class SmartGateway:
         own = own_endpoints(listener.socket for listener in listeners.all)
         self._credentials.start()
         api = await self._own_api()
-        several = settings.processes.workers > 1
-        self._local_plane = LocalDataPlane(
-            settings,
-            listeners=() if several else listeners.public,
-            own=own,
-            api=api,
-            on_suspect=self._hosts.suspect,
-            on_stale=self._stale,
-            place_id=self._place_id,
-            control=self.tunnels,
-            issuers=self._credentials,
-        )
-        self._local_plane.start()
-        if several:
-            self._worker_pool = WorkerPool(
-                settings,
-                listeners=listeners.public,
-                own=own,
-                api=api,
-                on_suspect=self._hosts.suspect,
-                on_stale=self._stale,
-                tunnels=self.tunnels,
-                issuers=self._credentials,
-                as_json=self._as_json,
-            )
+        process = ProcessConfig(modules=DATA_MODULES, own=own)
+        plane = create_data_plane(settings, listeners.public, process, api, as_json=self._as_json)
+        self._plane = plane
+        plane.handlers.subscribe(topics.HOST_UNREACHABLE, self._hosts.suspect)
+        plane.handlers.subscribe(topics.CLUSTERS_STALE, lambda _: self._stale())
+        plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self._credentials.issuer_keys(*key))
+        self.tunnels.subscribe(plane.handlers)
+        plane.local.start()
         identity = identity_of(settings)
         key = None if identity is None else identity.public_key
         self.directory = DirectoryFollower(
@@ -357,7 +339,7 @@ class SmartGateway:
         elif settings.state.bucket:
             self._shared = SharedState(
                 settings,
-                partial(self._nats.connection, "state", self._local_plane.write_out),
+                partial(self._nats.connection, "state", plane.local.write_out),
                 self.acceptance.follow,
                 self._completed,
             )
@@ -365,26 +347,26 @@ class SmartGateway:
         self._dns.zones.start()
         if settings.listen.https and settings.section(CertsConfig).authorities:
             self._certificates = self._order_certificates(settings)
-        report = partial(self._nats.connection, "reports", self._local_plane.write_out)
+        report = partial(self._nats.connection, "reports", plane.local.write_out)
         self._watch = ProblemWatch(
             gateway=self,
-            reach=PeerReach(self._local_plane.links, lambda: self.view),
+            reach=PeerReach(plane.local.links, lambda: self.view),
             identity=identity,
             make_bus=None if self.durable is None else report,
             changes=self._changes,
         )
         self._watch.reporting = reporting
-        self.probes = Probes(self, self._local_plane, self._data_plane.answer_probes)
-        self._bus = self._nats.connection("discovery", self._local_plane.write_out, self._bus_state)
+        self.probes = Probes(self, plane)
+        self._bus = self._nats.connection("discovery", plane.local.write_out, self._bus_state)
         self._discovery = self._hosts.discovery = Discovery(
             self._bus,
             self._pool,
             self._trust,
-            prober=self._local_plane.pools,
+            prober=plane.local.pools,
             on_update=self._hosts.announced,
             degraded=self._nats.degraded,
         )
-        known = await self._state.load(self._local_plane.pools.dialler.hosts)
+        known = await self._state.load(plane.local.pools.dialler.hosts)
         if settings.state.sources:
             self._watch.on_report.append(apart.report)
         elif self.durable is not None:
@@ -403,8 +385,7 @@ class SmartGateway:
             await self._shared.start()
         if self._certificates is not None:
             await self._certificates.start()
-        if self._worker_pool is not None:
-            await self._worker_pool.start()
+        await plane.start()
         self.tunnels.start()
         await self._watch.start()
         self._watch.queries.handler = self._api.relay.answer
@@ -420,15 +401,14 @@ class SmartGateway:
             if timer is not None:
                 timer.cancel()
         if self._watch is not None:
-            if self._worker_pool is not None:
-                await self._worker_pool.refresh()
+            await self.refresh()
             await self._watch.stop()
         if self._offer is not None:
             await self._offer.close()
         # Who asks how the gateway is, gets an answer to the end.
         certificates, self._certificates = self._certificates, None
         for part in (
-            self._worker_pool,
+            self._plane,
             self._nats,
             self._discovery,
             self._state,
@@ -438,7 +418,7 @@ class SmartGateway:
             self._shared,
             self.directory,
             self._bus,
-            self._local_plane,
+            None if self._plane is None else self._plane.local,
             self._counting,
         ):
             if part is not None:
@@ -479,8 +459,7 @@ class SmartGateway:
         self._api_listeners.configure(settings.deadlines)
         await self._follow_authorities(settings)
         api = await self._own_api()
-        for plane in self._planes:
-            plane.reload(self._counting.told(settings), api)
+        self._data_plane.reload(self._counting.told(settings), api)
         self.acceptance.retry()
         self._reloads.accept(kept, time.time())
         _log.info("the configuration was read again and is in force")
@@ -520,10 +499,8 @@ class SmartGateway:
                 sock.close()
 
     async def _connections(self) -> int:
-        if self._worker_pool is None:
-            return self._own.counters.connections
-        await self._worker_pool.refresh()
-        return self._worker_pool.connections
+        await self.refresh()
+        return self._data_plane.connections
 
     async def _wait_for(self, hosts: Collection[str]) -> None:
         """Wait until the routing table is complete and has these hosts of the previous generation.
@@ -589,8 +566,8 @@ class SmartGateway:
 
     async def refresh(self) -> None:
         """Update the counters of all processes."""
-        if self._worker_pool is not None:
-            await self._worker_pool.refresh()
+        if self._plane is not None:
+            await self._plane.refresh()
 
     def status(self) -> Mapping[str, Any]:
         """See `smartgw.control.gateway_view.GatewayView`."""
@@ -617,13 +594,13 @@ class SmartGateway:
             "domains": None if self._domains is None else self._domains.status(),
             "certificates": None if self.certificates is None else self.certificates.status(),
             "nats": self._nats.status(),
-            "store": self._counting.status(self._counted()),
+            "store": self._counting.status(self._data_plane.counters()),
             **sections(self.figures()),
         }
 
     def readiness(self) -> Readiness:
         """Return what is missing for traffic, and the problems of this gateway (17.1)."""
-        workers = None if self._worker_pool is None else self._worker_pool.slots
+        workers = self._data_plane.slots
         problems = judge_problems(self.faults(), self._subject)
         known, undecided = self._listened or self._state.serves(), self._undecided()
         if known and not undecided:
@@ -633,7 +610,7 @@ class SmartGateway:
             ending=self.leaving.final,
             known=known,
             connected=self._bus is not None and self._bus.connected,
-            serving=workers is None or any(worker.serving.is_set() for worker in workers),
+            serving=not workers or any(worker.serving.is_set() for worker in workers),
             without_table=self._state.missing(),
             undecided=undecided,
             problems=[one for one in problems if one.subject.kind in OF_THE_GATEWAY],
@@ -643,7 +620,7 @@ class SmartGateway:
     def faults(self) -> Iterator[PartFault]:
         """See `smartgw.control.health.monitor.Watched`."""
         now = time.monotonic()
-        bus, plane, pool = self._bus, self._local_plane, self._worker_pool
+        bus, plane = self._bus, self._plane
         if bus is not None:
             healthy = 0 if self._watch is None else self._watch.hosts.healthy
             yield from outage(bus, healthy)
@@ -659,7 +636,6 @@ class SmartGateway:
             self._dns,
             self._credentials,
             plane,
-            pool,
             self.acceptance,
             self.rollouts,
             *(() if away else (self._shared, self._certificates)),
@@ -676,8 +652,8 @@ class SmartGateway:
             yield from self._state.outage_faults()
         yield from lagging(self._discovery, now)
         if plane is not None:
-            yield from self._counting.faults(self._counted())
-            yield from exhaustion_faults(self._counted())
+            yield from self._counting.faults(self._data_plane.counters())
+            yield from exhaustion_faults(self._data_plane.counters())
         yield from self.tunnels.faults()
         if self._domains is not None:
             yield from self._domains.faults(self.settings.base_domains[0])
@@ -727,7 +703,7 @@ class SmartGateway:
     @property
     def meter(self) -> Meter:
         """Charges budgets together with the data path."""
-        return self._own.meter
+        return self._own.proxy.limits.meter
 
     @property
     def dns(self) -> Nameserver:
@@ -776,13 +752,14 @@ class SmartGateway:
 
     def take_traffic(self) -> TrafficCounts:
         """See `smartgw.control.health.monitor.Watched`."""
-        pool = self._worker_pool
-        return self._own.log.take_traffic() if pool is None else pool.take_traffic()
+        return self._data_plane.take_traffic()
 
     def doubt_access(self) -> None:
         """See `smartgw.control.health.monitor.Watched`."""
         age = None if self._shared is None else self._shared.source.age
-        self._data_plane.doubt_access(age is not None and age > self.settings.access.stale)
+        self._data_plane.publish(
+            topics.ACCESS_STALE, age is not None and age > self.settings.access.stale
+        )
 
     def hosts(self) -> Sequence[HostRecord]:
         """All known hosts with their states, including drained ones."""
@@ -811,23 +788,18 @@ class SmartGateway:
             if part is not None:
                 yield from part.families()
 
-    def _counted(self) -> Counters:
-        own, worker_pool = self._own.counters, self._worker_pool
-        return own if worker_pool is None else worker_pool.counters(exported(own))
-
     def figures(self) -> Facts:
         """See `smartgw.control.health.monitor.Watched`."""
-        own, worker_pool, bus = self._own, self._worker_pool, self._bus
-        log = own.log.written, own.log.dropped
+        bus = self._bus
         return Facts(
-            counters=self._counted(),
+            counters=self._data_plane.counters(),
             connected=bus is not None and bus.connected,
             servers=len(self.settings.bus.servers),
             bus={} if bus is None else bus.counters,
             discovery={} if self._discovery is None else self._discovery.counters,
             refused={str(reason): count for reason, count in self._pool.counters.items()},
-            log=log if worker_pool is None else worker_pool.log_lines(),
-            workers=() if worker_pool is None else worker_pool.slots,
+            log=self._data_plane.log_lines(),
+            workers=self._data_plane.slots,
             tasks=len(asyncio.all_tasks()),
         )
 
@@ -835,16 +807,12 @@ class SmartGateway:
 
     @property
     def _own(self) -> LocalDataPlane:
-        assert self._local_plane is not None, "not started"
-        return self._local_plane
+        return self._data_plane.local
 
     @property
-    def _planes(self) -> "list[LocalDataPlane | WorkerPool]":
-        return [plane for plane in (self._local_plane, self._worker_pool) if plane is not None]
-
-    @property
-    def _data_plane(self) -> LocalDataPlane | WorkerPool:
-        return self._own if self._worker_pool is None else self._worker_pool
+    def _data_plane(self) -> DataPlane:
+        assert self._plane is not None, "not started"
+        return self._plane
 
     def _declare(self, apps: Collection[str]) -> None:
         self._apps = apps
@@ -862,9 +830,15 @@ class SmartGateway:
     def _decided(self, desired: Desired, difference: StateDifference) -> None:
         if difference.keys:
             # Before the apps that ask for them.
-            self._data_plane.follow_keys(desired, difference.keys)
+            keys = {key_id: desired.api_key(key_id) for key_id in difference.keys}
+            self._data_plane.publish(topics.API_KEYS, keys)
         if difference.apps or not difference.zones:
-            self._data_plane.register(desired, difference.apps, difference.linked_apps)
+            self._data_plane.register(
+                desired.update,
+                lambda: desired.whole().apps,
+                difference.apps,
+                difference.linked_apps,
+            )
         if difference.enrolments and self._trust is not None:
             self._trust.enrol(self.tunnels.follow(desired))
         if difference.drains:
@@ -906,8 +880,7 @@ class SmartGateway:
         """The processes of this gateway that need tunnels: none once it drains."""
         if self.leaving.phase is not Phase.SERVING:
             return []
-        pool = self._worker_pool
-        ids = [self._place_id] if pool is None else pool.places
+        ids = self._data_plane.places
         return [
             TunnelPlace(place_id, self.settings.section(TunnelsConfig).url or "")
             for place_id in ids
@@ -930,11 +903,10 @@ class SmartGateway:
 
     def tell_places(self, places: Sequence[TunnelPlace]) -> None:
         """Pass the places on to the processes that have tunnels."""
-        self._data_plane.tell_places(places)
+        self._data_plane.publish(PLACES, places)
 
     def _clusters_changed(self, view: ClusterView) -> None:
-        for plane in self._planes:
-            plane.follow_clusters(view)
+        self._data_plane.publish(topics.CLUSTERS, view)
 
     def _stale(self) -> None:
         if self.directory is not None:
@@ -947,21 +919,22 @@ class SmartGateway:
         vault, shared, local_plane = make_vault(settings), self._shared, self._own
         assert vault is not None, "the settings name a key"
         assert shared is not None, "the settings name a bucket"
+        served = local_plane.listeners.certificates
+        assert served is not None, "the settings name an HTTPS listener"
         return OrderedCertificates(
             lambda: self.settings,
             vault,
             partial(self._nats.connection, "certificates", local_plane.write_out),
             lambda: self.dns,
             lambda: shared.source.desired,
-            lambda: local_plane.brought,
+            lambda: served.from_files,
             self._certify,
-            # Without workers it is in force at once.
-            lambda: (lambda: True) if self._worker_pool is None else self._worker_pool.certified(),
+            partial(self._data_plane.delivered, ORDERS),
         )
 
     def _certify(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
-        for plane in self._planes:
-            plane.certify(records, changes)
+        self._data_plane.publish(RECORDS_FILE, records)
+        self._data_plane.publish(ORDERS, changes)
         if self.probes is not None:
             self.probes.ordered(changes)
 

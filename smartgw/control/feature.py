@@ -18,6 +18,12 @@ class Feature:
     kinds: ClassVar[Sequence[Kind[Any]]] = ()
     """The kinds of records that the feature keeps in the shared state."""
 
+    data: ClassVar[str | None] = None
+    """The dotted name of the module that every data plane loads. See `LocalDataPlane`.
+
+    The module runs in workers, so it must not import the control plane.
+    """
+
     problems: ClassVar[Sequence[ProblemType]] = ()
     """The problem types that the feature can report."""
 

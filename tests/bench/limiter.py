@@ -27,7 +27,8 @@ if __name__ == "__main__":
 
 from smartgw.base.settings.load import Settings
 from smartgw.commands.demo.children import ProcessGuard
-from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
+from smartgw.proxy.worker.topics import Handlers
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange, no_request
@@ -83,11 +84,11 @@ async def _in_memory() -> float:
             "log": {"access": "off"},
         }
     )
-    traffic = LocalDataPlane(settings, (), frozenset(), None, lambda host: None, lambda: None)
-    limits = traffic._proxy.limits
+    traffic = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
+    limits = traffic.proxy.limits
     best = 1.0
     for look in range(10):
-        client = Http1Downstream(traffic._listening, b"http", "192.0.2.1")
+        client = Http1Downstream(traffic.listeners.server, b"http", "192.0.2.1")
         exchanges = []
         for number in range(_APPS):
             exchange = Exchange(client, no_request(), 0.0, 30.0)

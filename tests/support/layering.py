@@ -53,7 +53,7 @@ DOES_IO = {
     *("smartgw.installation", "smartgw.base.build.native"),
     "smartgw.proxy.plugins.python.interpreter",
     *(
-        "smartgw.features.probes.data.answer",
+        "smartgw.features.probes.data.extension",
         "smartgw.features.probes.client",
         "smartgw.features.probes.service",
     ),

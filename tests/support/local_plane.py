@@ -10,13 +10,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from smartgw.app import DATA_MODULES
 from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, cut
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.tenants.records import Tenant
-from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
 from smartgw.state.kinds import Record, encode, key_of
 from tests.support.servers import PATIENCE
@@ -57,10 +59,21 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
+def data_plane(settings: Settings, listening: socket.socket) -> DataPlane:
+    """Return a data plane in this process, with all features and one HTTP listener."""
+    listeners = [ListeningSocket(HTTP, "", listening)]
+    return DataPlane(settings, listeners, ProcessConfig(modules=DATA_MODULES))
+
+
+def register_apps(plane: DataPlane, desired: Desired, difference: StateDifference) -> None:
+    """Publish the apps that have changed in a state."""
+    plane.register(desired.update, lambda: (), difference.apps, difference.linked_apps)
+
+
 class LocalPlane:
     """Serves apps at `APP.apps.test`."""
 
-    def __init__(self, plane: LocalDataPlane, port: int) -> None:
+    def __init__(self, plane: DataPlane, port: int) -> None:
         self.plane = plane
         self.desired = Desired()
         self._port = port
@@ -80,7 +93,7 @@ class LocalPlane:
     def write(self, *changes: list[Record]) -> None:
         """Pass some atomic changes to the data plane as one burst."""
         difference = self.store(*changes)
-        self.plane.register(self.desired, difference.apps, difference.linked_apps)
+        register_apps(self.plane, self.desired, difference)
 
     async def apply(self, *changes: list[Record]) -> None:
         """Write changes, and wait until they are active."""
@@ -106,20 +119,13 @@ async def local_plane(
     # This would tune the garbage collector of the test process.
     monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        plane = LocalDataPlane(
-            Settings.model_validate(SETTINGS | settings),
-            [ListeningSocket(HTTP, "", listening)],
-            own=frozenset(),
-            api=None,
-            on_suspect=lambda host_id: None,
-            on_stale=lambda: None,
-        )
-        plane.start()
+        plane = data_plane(Settings.model_validate(SETTINGS | settings), listening)
+        plane.local.start()
         try:
             plane.declare((), complete=True)
-            await plane.accept()
+            await plane.local.listeners.accept()
             made = LocalPlane(plane, listening.getsockname()[1])
             await made.apply()
             yield made
         finally:
-            await plane.stop()
+            await plane.local.stop()

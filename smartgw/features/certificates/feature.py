@@ -8,4 +8,5 @@ from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 class CertificatesFeature(Feature):
     """TLS certificates: uploaded files, ACME orders and renewal."""
 
+    data = "smartgw.features.certificates.data.extension"
     problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)

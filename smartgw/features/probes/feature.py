@@ -5,3 +5,5 @@ from smartgw.control.feature import Feature
 
 class ProbesFeature(Feature):
     """Reachability probes for the hostnames of apps."""
+
+    data = "smartgw.features.probes.data.extension"

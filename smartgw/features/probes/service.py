@@ -6,8 +6,9 @@ Each gateway looks for itself, until a hostname fits (contract 16.18).
 import asyncio
 import logging
 import secrets
+import ssl
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, Protocol
 
 from smartgw.base.identity import identity_of
@@ -15,14 +16,21 @@ from smartgw.base.settings.load import Settings, split_host_port
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.health.monitor import ProblemWatch
 from smartgw.control.sync.applier import Acceptance
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.probes.addresses import addresses_of
 from smartgw.features.probes.client import MAX_ADDRESSES, look
+from smartgw.features.probes.data.extension import PROBED_GATEWAY
 from smartgw.features.probes.data.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
-from smartgw.features.probes.findings import ANY_LABEL, ProbeTicket, Sighting, result_of
+from smartgw.features.probes.findings import (
+    ANY_LABEL,
+    ProbeTicket,
+    Sighting,
+    fingerprint,
+    result_of,
+)
 from smartgw.features.probes.queue import Probed, ProbeQueue
-from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import domain_of
 from smartgw.state.desired import Desired, StateDifference
@@ -56,17 +64,11 @@ class ProbingGateway(Protocol):
 
 
 class Probes:
-    """Create it in its loop, let it `follow` the state in force, and `stop` it.
+    """Create it in its loop, let it `follow` the state in force, and `stop` it."""
 
-    `own` has the certificates. `tell` reaches the processes that carry traffic.
-    """
-
-    def __init__(
-        self, gateway: ProbingGateway, own: LocalDataPlane, tell: Callable[[ProbedGateway], None]
-    ) -> None:
+    def __init__(self, gateway: ProbingGateway, plane: DataPlane) -> None:
         self._gateway = gateway
-        self._own = own
-        self._tell = tell
+        self._plane = plane
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
         self._identity = identity_of(gateway.settings)
         # A gateway apart has only the public keys of its cluster.
@@ -100,8 +102,19 @@ class Probes:
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
         port = (settings.section(CertsConfig).redirect_port if https else None) or port
-        certificate = self._own.fingerprint(hostname)
+        certificate = self._fingerprint(hostname)
         return ProbeTicket(hostname, self._nonce, generation, certificate, bool(https), port)
+
+    def _fingerprint(self, hostname: str) -> str | None:
+        """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""
+        certificates = self._plane.local.listeners.certificates
+        found = None if certificates is None else certificates.valid(hostname)
+        if found is not None and found.wake is not None:
+            found = found.wake()
+        if found is None:
+            return None
+        first, footer, _ = found.chain.decode().partition("-----END CERTIFICATE-----")
+        return fingerprint(ssl.PEM_cert_to_DER_cert(first + footer))
 
     def results(self) -> list[dict[str, Any]]:
         """Return the last result for each changed hostname, the unverified ones first."""
@@ -125,7 +138,7 @@ class Probes:
         told = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
         if told != self._told:
             self._told = told
-            self._tell(told)
+            self._plane.publish(PROBED_GATEWAY, told)
 
     # ---- what has changed ----
 
@@ -162,11 +175,12 @@ class Probes:
     # ---- looking ----
 
     async def _run(self) -> None:
-        brought = self._own.brought
+        certificates = self._plane.local.listeners.certificates
+        brought = () if certificates is None else certificates.from_files
         while True:
             await asyncio.sleep(1.0)
-            if brought is not self._own.brought:
-                before, brought = brought, self._own.brought
+            if certificates is not None and brought is not certificates.from_files:
+                before, brought = brought, certificates.from_files
                 self._doubt(name for one in {*brought} - {*before} for name in one.names)
             if (due := self._names.next_due(time.monotonic())) is None:
                 continue

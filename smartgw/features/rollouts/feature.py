@@ -9,5 +9,5 @@ class RolloutsFeature(Feature):
     """Staged rollouts of configuration changes."""
 
     kinds = KINDS
-
+    data = "smartgw.features.rollouts.data.extension"
     problems = (ROLLOUT_STUCK,)

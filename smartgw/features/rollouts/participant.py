@@ -1,9 +1,8 @@
 """Puts in force what the rollouts tell this gateway, and answers them (contract 16.10, 16.13)."""
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Final
 
 from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
 from smartgw.control.health.heartbeat import ReportedRollout
@@ -11,8 +10,10 @@ from smartgw.control.health.traffic import STEP
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.control.sync.applier import Acceptance
 from smartgw.control.sync.nacks import NackReason, missing_plugin
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
+from smartgw.features.rollouts.data.extension import TRIALS
 from smartgw.features.rollouts.records import FIRST
 from smartgw.features.rollouts.rollout import Pinned, Rollout, generation_of, under_way
 from smartgw.features.rollouts.traffic import MISROUTED, SideCount, total
@@ -25,21 +26,11 @@ _STEPS_BEFORE: Final = round(600 / STEP)
 """The ten minutes before a rollout, in steps of the traffic's history."""
 
 
-class TrialPlane(Protocol):
-    """The processes that carry traffic."""
-
-    async def follow_trials(self, trials: Sequence[Trial]) -> None:
-        """Give the new rules of rollouts to their shares of callers."""
-
-    async def in_force(self) -> None:
-        """Wait until all processes go by all that they were told."""
-
-
 class Participant:
     """The part that the gateway `name` has in all rollouts."""
 
     def __init__(
-        self, name: str, acceptance: Acceptance, plane: TrialPlane, history: TrafficHistory
+        self, name: str, acceptance: Acceptance, plane: DataPlane, history: TrafficHistory
     ) -> None:
         self._name = name
         self._acceptance = acceptance
@@ -69,7 +60,7 @@ class Participant:
         if trials != self._trials:
             # The table must have the records of a complete rollout before its trial ends.
             await self._plane.in_force()
-            await self._plane.follow_trials(trials)
+            await self._plane.publish_deferred(TRIALS, trials)
             await self._plane.in_force()
             self._trials = trials
         self._answers = answers

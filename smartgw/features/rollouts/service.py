@@ -20,9 +20,10 @@ from smartgw.control.health.events import EventKind, named
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.control.health.monitor import ProblemWatch
 from smartgw.control.sync.applier import Acceptance
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import RolloutMachine
-from smartgw.features.rollouts.participant import Participant, TrialPlane
+from smartgw.features.rollouts.participant import Participant
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.reports import Hearing, report_seconds
@@ -64,7 +65,7 @@ class Rollouts:
     def __init__(
         self,
         gateway: RollingGateway,
-        plane: TrialPlane,
+        plane: DataPlane,
         store: Store | None,
         audit: Callable[[str, Mapping[str, Any]], None],
     ) -> None:

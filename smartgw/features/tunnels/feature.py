@@ -7,4 +7,5 @@ from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSI
 class TunnelsFeature(Feature):
     """Tunnels: hosts that dial in to the gateway."""
 
+    data = "smartgw.features.tunnels.data.extension"
     problems = (CLUSTER_KEY_PENDING, TUNNELS_MISSING)

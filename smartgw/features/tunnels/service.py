@@ -34,6 +34,7 @@ from smartgw.features.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
+from smartgw.features.tunnels.data.topics import ADMIT, ENDED, ROUND_TRIPS
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
@@ -41,6 +42,7 @@ from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSI
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
+from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.tunnels import (
     HANDOVER_SECONDS,
@@ -187,6 +189,13 @@ class HostTunnels:
         self._successors_until = 0.0
         self._inherited: dict[str, Enrolment] = {}
         self._note = RateLimitedLogger(REPORT_SECONDS, _log)
+
+    def subscribe(self, handlers: Handlers) -> None:
+        """Handle the data planes' requests and events about tunnels."""
+        handlers.handle(ADMIT, self.judge)
+        handlers.subscribe(ENDED, self.ended)
+        handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.measured(*measured))
+        handlers.subscribe(WORKER_EXITED, self.left)
 
     def start(self) -> None:
         """Begin to wait for hosts: from now on they can dial this gateway."""
@@ -572,10 +581,6 @@ class HostTunnels:
             text = f"a tunnel of {tunnel.host_id} to place {ended.place_id}"
             self._note(logging.INFO, why, f"{text} ended after {now - tunnel.since:.0f} s: {why}")
         self._tell()
-
-    def measured(self, place_id: str, round_trips: Mapping[int, float]) -> None:
-        """Record the round trips of tunnels in seconds, by their number."""
-        self.hosts.measured(place_id, round_trips)
 
     def left(self, place_id: str) -> None:
         """Record the end of a process, and of its tunnels."""

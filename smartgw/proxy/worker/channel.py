@@ -4,11 +4,13 @@ Writes never block. A side that does not read gets no more messages after a limi
 """
 
 import asyncio
+import itertools
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, cast
 
-from smartgw.proxy.worker.messages import Frames, Message, encode
+from smartgw.proxy.worker.messages import Frames, Message, Publication, Request, Response, encode
+from smartgw.proxy.worker.topics import Call, Event, R, T
 
 HIGH_WATER = 256 << 10
 """Bytes that wait for the other side before `room` does."""
@@ -21,7 +23,10 @@ says nothing about whether the other side is reading.
 
 
 class Channel(asyncio.Protocol):
-    """One end of the channel. `on_message` is called for each message, `on_closed` once."""
+    """One end of the channel.
+
+    `on_message` is called for each message except responses, and `on_closed` once.
+    """
 
     def __init__(
         self, on_message: Callable[[Message], None], on_closed: Callable[[], None]
@@ -33,27 +38,19 @@ class Channel(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._room = asyncio.Event()
         self._room.set()
+        self._numbers = itertools.count()
+        self._calls: dict[int, asyncio.Future[Any]] = {}
 
-    @classmethod
-    async def open(
-        cls,
-        end: socket.socket,
-        on_message: Callable[[Message], None],
-        on_closed: Callable[[], None],
-    ) -> "Channel":
-        """Open a channel on one end of a socketpair. The socket is closed if this fails."""
-        loop = asyncio.get_running_loop()
+    async def connect(self, end: socket.socket) -> None:
+        """Open the channel on one end of a socketpair. The socket is closed if this fails."""
         try:
             end.setblocking(False)
-            _, channel = await loop.create_unix_connection(
-                lambda: cls(on_message, on_closed), sock=end
-            )
+            await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=end)
         except BaseException:
             end.close()
             raise
-        return channel
 
-    def send(self, message: Mapping[str, Any]) -> None:
+    def send(self, message: Message) -> None:
         """Send a message. It is lost if the channel is closed."""
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -64,6 +61,27 @@ class Channel(asyncio.Protocol):
         transport.write(data)
         if transport.get_write_buffer_size() - self._largest_unsent > MOST_WAITING:
             transport.abort()
+
+    def notify(self, event: Event[T], value: T) -> None:
+        """Send an event."""
+        self.send(Publication(event.name, value))
+
+    async def call(self, call: Call[T, R], argument: T) -> R:
+        """Send a request and wait for the response, even if the channel closes."""
+        number = next(self._numbers)
+        response: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+        self._calls[number] = response
+        self.send(Request(call.name, argument, number))
+        try:
+            return await response
+        finally:
+            del self._calls[number]
+
+    def fail_calls(self) -> None:
+        """Raise ConnectionError in every call that is waiting for a response."""
+        for response in self._calls.values():
+            if not response.done():
+                response.set_exception(ConnectionError("the other process has exited"))
 
     async def room(self) -> None:
         """Wait until the other side has read most messages, or has closed the channel."""
@@ -90,7 +108,10 @@ class Channel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         for message in self._frames.feed(data):
-            self._on_message(message)
+            if not isinstance(message, Response):
+                self._on_message(message)
+            elif (response := self._calls.get(message.number)) and not response.done():
+                response.set_result(message.value)
 
     def pause_writing(self) -> None:
         self._room.clear()

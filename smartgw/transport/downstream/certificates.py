@@ -50,6 +50,8 @@ class ServerCertificates:
         self, base_domain: str, is_served: Callable[[str], bool], protocols: Sequence[str]
     ) -> None:
         self.base_domain = base_domain
+        self.from_files: Sequence[Certificate] = ()
+        """The operator's certificates. A change replaces the sequence."""
         self._is_served = is_served
         self._protocols = list(protocols)
         self._index = CertificateIndex()

@@ -166,7 +166,7 @@ def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
 
 def _starting(gateway: Gateway) -> list[int]:
     """The workers of a gateway, whether or not they have begun to serve."""
-    return [child for child in sorted(children(gateway.pid)) if "worker" in command(child)]
+    return [child for child in sorted(children(gateway.pid)) if "--channel" in command(child)]
 
 
 def test_a_stuck_worker_is_replaced(several: Cluster, pair: Gateway) -> None:

@@ -16,7 +16,8 @@ from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.worker import change_queue
 from smartgw.proxy.worker.channel import Channel
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Message, registered_messages
+from smartgw.proxy.worker.messages import Ack, Message, Publication
+from smartgw.proxy.worker.topics import APPS, APPS_COMMITTED, IN_FORCE
 from smartgw.routing.table import AppUpdate
 from smartgw.state.kinds import Record
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding, until
@@ -101,7 +102,7 @@ async def test_a_generation_is_published_although_writes_keep_coming(
     await until(lambda: compiler.started)
     for number in range(20):
         gateway.write(long("noisy", "noisy", f"write {number}"))
-    await until(lambda: gateway.plane._registering is None)
+    await until(lambda: gateway.plane.local.routes._registering is None)
     assert not first.done()
     compiler.permits.release()
     await until(first.done)
@@ -119,7 +120,7 @@ async def test_unchanged_rules_are_not_compiled_again(
     await gateway.apply(long("noisy", "noisy", "new"))
     for limit in (100, 101):
         await gateway.apply([register(app_id="noisy", tenant="noisy", limit=limit)])
-        vhost = gateway.plane.snapshot.app("noisy")
+        vhost = gateway.plane.local.routes.snapshot.app("noisy")
         assert vhost is not None
         assert vhost.policy.limit == limit
     assert await gateway.get("noisy") == (200, "new")
@@ -171,16 +172,17 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
 ) -> None:
     sent: list[Message] = []
     worker = Worker(())
-    worker._data_plane = gateway.plane
+    worker._plane = gateway.plane.local
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
 
     async def send(change: list[Record]) -> None:
         difference = gateway.store(change)
-        for message in registered_messages(difference.apps, gateway.desired):
-            await worker._obey(message)
+        for part in APPS.split(difference.apps, gateway.desired.update):
+            await worker._handle(Publication(APPS.name, part))
+        await worker._handle(Publication(APPS_COMMITTED.name, ()))
 
     await send(long("noisy", "noisy", "new"))
-    await worker._obey({"type": "confirm", "change": 1})
+    await worker._handle(Ack(IN_FORCE.name, 1))
     await send(short("quiet", "quiet", "new"))
     await send([register(app_id="noisy", tenant="noisy", state="suspended")])
     await answers(gateway, "quiet", "new")
@@ -188,4 +190,4 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
     assert not sent
     compiler.unblock()
     await until(lambda: sent)
-    assert sent == [{"type": "confirm", "change": 1}]
+    assert sent == [Ack(IN_FORCE.name, 1)]

@@ -14,18 +14,20 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead
-from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
+from smartgw.proxy.worker.messages import Ack, Message, Signal
+from smartgw.proxy.worker.topics import IN_FORCE
 from smartgw.routing.table import HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
+from tests.support.local_plane import data_plane, register_apps
 from tests.support.servers import PATIENCE, free_port
 from tests.support.tcp_servers import stop_listening
 
@@ -47,7 +49,7 @@ class Rig:
     request when `free` is set; it need not prove itself.
     """
 
-    def __init__(self, traffic: LocalDataPlane, port: int) -> None:
+    def __init__(self, traffic: DataPlane, port: int) -> None:
         self.traffic = traffic
         self.port = port
         self.free = asyncio.Event()
@@ -56,15 +58,15 @@ class Rig:
         self._served: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        self.traffic.start()
+        self.traffic.local.start()
         self.traffic.declare(("shop",), True)
-        await self.traffic.accept()
+        await self.traffic.local.listeners.accept()
         self._server = await asyncio.start_server(self._serving, "0.0.0.0", 0)
         self.host_port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
         self.free.set()
-        await self.traffic.stop()
+        await self.traffic.local.stop()
         await stop_listening(self._server)
         await asyncio.gather(*self._served)
 
@@ -129,14 +131,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
             "state": {"bucket": ""},
         }
     )
-    traffic = LocalDataPlane(
-        settings,
-        [ListeningSocket(HTTP, "", listening)],
-        frozenset(),
-        None,
-        lambda host_id: None,
-        lambda: None,
-    )
+    traffic = data_plane(settings, listening)
     made = Rig(traffic, listening.getsockname()[1])
     await made.start()
     yield made
@@ -146,7 +141,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
 
 def links(rig: Rig) -> tuple[int, int]:
     """How many links there are, and under how many entries of the table they are found."""
-    pools = rig.traffic.pools
+    pools = rig.traffic.local.pools
     return sum(map(len, pools._by_host.values())), len(pools._links)
 
 
@@ -163,7 +158,7 @@ async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
     await until(lambda: links(rig)[0] <= 1)
     assert await rig.ask() == 200
     assert links(rig) == (1, 1)
-    assert rig.traffic.counters.upstream_connections <= 2
+    assert rig.traffic.local.counters.upstream_connections <= 2
 
 
 async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
@@ -171,7 +166,7 @@ async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
     for weight in range(1, 50):
         rig.traffic.apply([update("h", rig.address(0), weight=weight)], ())
         assert await rig.ask() == 200
-    assert rig.traffic.counters.upstream_connections_total == 1
+    assert rig.traffic.local.counters.upstream_connections_total == 1
     assert links(rig) == (1, 1)
 
 
@@ -192,7 +187,7 @@ async def test_what_may_not_be_spoken_to_is_cut(rig: Rig, forgotten: bool) -> No
     else:
         rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert await answer == 502
-    await until(lambda: rig.traffic.counters.upstream_connections == 0)
+    await until(lambda: rig.traffic.local.counters.upstream_connections == 0)
     assert links(rig) == (0, 0)
 
 
@@ -203,14 +198,14 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
     rig.traffic.apply(hosts, ())
     for number in range(1, 60):
         assert await rig.ask() in (502, 503)
-        assert rig.traffic.counters.attempts_failed == 4 * number
-    assert rig.traffic.counters.in_flight == 0
+        assert rig.traffic.local.counters.attempts_failed == 4 * number
+    assert rig.traffic.local.counters.in_flight == 0
 
 
 async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
     """3.11: the bound on an address's connections holds for all of an IPv6 /64."""
 
-    listening = rig.traffic._listening
+    listening = rig.traffic.local.listeners.server
 
     def client(peer: str) -> Http1Downstream:
         return Http1Downstream(listening, b"http", peer)
@@ -234,17 +229,19 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     desired, difference = draft.done(len(apps), "b")
     assert await rig.ask() == 503  # no_upstream
     rig.traffic.declare((), False)
-    rig.traffic.register(desired, difference.apps)
+    register_apps(rig.traffic, desired, difference)
     rig.traffic.declare((), True)
-    assert not rig.traffic.snapshot.complete
-    await until(lambda: rig.traffic.snapshot.complete)
-    route = rig.traffic.snapshot.lookup(b"4711.example")
+    assert not rig.traffic.local.routes.snapshot.complete
+    await until(lambda: rig.traffic.local.routes.snapshot.complete)
+    route = rig.traffic.local.routes.snapshot.lookup(b"4711.example")
     assert route is not None
     assert (route.app_id, route.hosts) == ("app-4711", ())
     assert await rig.ask() == 503  # app_suspended
-    assert rig.traffic.snapshot.lookup(b"shop.apps.test") is rig.traffic.snapshot.app("shop")
-    rig.traffic.register(Desired(), difference.apps)
-    await until(lambda: len(rig.traffic.snapshot.apps) == 0)
+    assert rig.traffic.local.routes.snapshot.lookup(
+        b"shop.apps.test"
+    ) is rig.traffic.local.routes.snapshot.app("shop")
+    register_apps(rig.traffic, Desired(), difference)
+    await until(lambda: len(rig.traffic.local.routes.snapshot.apps) == 0)
 
 
 async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
@@ -258,7 +255,7 @@ async def test_requests_go_on_while_hosts_bring_many_apps(rig: Rig) -> None:
     await until(lambda: rig.begun == 2)
     rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert (await answer, await rig.ask()) == (502, 503)
-    await until(lambda: len(rig.traffic.snapshot.apps) > len(apps))
+    await until(lambda: len(rig.traffic.local.routes.snapshot.apps) > len(apps))
     assert rig.traffic.filling
 
 
@@ -271,7 +268,7 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
     for revision, record in enumerate(records, 1):
         draft.take(KeyValueEntry(key_of(record), encode(record), revision, 0.0))
     desired, difference = draft.done(2, "b")
-    rig.traffic.register(desired, difference.apps)
+    register_apps(rig.traffic, desired, difference)
     assert not rig.traffic.settled
     await until(lambda: rig.traffic.settled)
     assert await rig.ask() == 404  # no_route
@@ -279,12 +276,13 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
 
 async def test_a_new_worker_follows_changes_while_its_table_fills(rig: Rig) -> None:
     """1.4, 16.4: it confirms them at once, and its first clients meet no host that was cut."""
-    worker, sent = Worker(()), list[str]()
-    worker._data_plane = rig.traffic
-    worker._channel = cast("Channel", SimpleNamespace(send=lambda told: sent.append(told["type"])))
+    worker, sent = Worker(()), list[Message]()
+    worker._plane = rig.traffic.local
+    worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
     rig.traffic.apply([update("h", rig.address(0), apps=tuple(map(str, range(200))))], ())
-    for kind in ("accept", "confirm"):
-        await worker._obey({"type": kind})
-    await worker._obey({"type": "order", "step": DrainStep.RETIRE})
-    assert sent == ["confirm", "started"]
+    barrier = Ack(IN_FORCE.name, 1)
+    await worker._handle(Signal.ACCEPT)
+    await worker._handle(barrier)
+    await worker._handle(DrainStep.RETIRE)
+    assert sent == [barrier, Signal.STARTED]
     assert not rig.traffic.filling

@@ -14,9 +14,9 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
-from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.control.workers.data_plane import DataPlane
+from smartgw.proxy.worker.topics import CLUSTERS
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
 from smartgw.transport.exchange import Downstream, Exchange
@@ -24,6 +24,7 @@ from smartgw.transport.forwarded import ForwardedHeaders
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.gateway import identity_of, seed_file
+from tests.support.local_plane import data_plane
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import PATIENCE
 from tests.support.tcp_servers import stop_listening
@@ -36,8 +37,8 @@ class Client:
     method `raises`.
     """
 
-    def __init__(self, traffic: LocalDataPlane, app: str, raises: str = "") -> None:
-        self._path = traffic._proxy
+    def __init__(self, traffic: DataPlane, app: str, raises: str = "") -> None:
+        self._path = traffic.local.proxy
         self._raises = raises
         self.client_address = self
         self.peer = "127.0.0.1"
@@ -130,11 +131,11 @@ class Rig:
         ]
         for own, traffic in zip(ids, self.paths, strict=True):
             keys = {one: (cluster_key(one).public_key,) for one in ids if one != own}
-            traffic.follow_clusters(ClusterView(Mode.FRESH, own, clusters, keys))
+            traffic.publish(CLUSTERS, ClusterView(Mode.FRESH, own, clusters, keys))
         self.traffic = self.paths[0]
 
     @staticmethod
-    def _path(cluster: str, folder: Path, sock: socket.socket) -> LocalDataPlane:
+    def _path(cluster: str, folder: Path, sock: socket.socket) -> DataPlane:
         seed = seed_file(folder / f"{cluster}.seed", f"cluster {cluster}")
         settings = Settings.model_validate(
             {
@@ -149,8 +150,7 @@ class Rig:
                 "log": {"access": "off"},
             }
         )
-        listeners = [ListeningSocket(HTTP, "", sock)]
-        return LocalDataPlane(settings, listeners, frozenset(), None, lambda _: None, lambda: None)
+        return data_plane(settings, sock)
 
     async def start(self, port: int) -> None:
         """Serve with the host program at this port."""
@@ -163,13 +163,13 @@ class Rig:
             routed=True,
         )
         for traffic in self.paths:
-            traffic.start()
+            traffic.local.start()
             traffic.apply([host], ())
-            await traffic.accept()
+            await traffic.local.listeners.accept()
 
     async def stop(self) -> None:
         for traffic in self.paths:
-            await traffic.stop()
+            await traffic.local.stop()
         for sock in self._sockets:
             sock.close()
 
@@ -225,7 +225,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
         for client in last:
             await client.over.wait()
     assert [client.status for client in last] == [200] * 5
-    path = rig.traffic._proxy
+    path = rig.traffic.local.proxy
     assert (path.counters.in_flight, path.filters._in_flight.total) == (0, 0)
     assert all(c.exchange.link is None or not c.exchange.link.outstanding for c in clients)
 
@@ -242,8 +242,8 @@ async def test_who_fails_is_told(rig: Rig) -> None:
     loop.set_exception_handler(None)
     assert [client.status for client in clients] == [502] * 3
     assert all(b'"internal_error"' in client.got for client in clients)
-    assert rig.traffic.counters.own_errors[Reason.INTERNAL_ERROR] == 3
+    assert rig.traffic.local.counters.own_errors[Reason.INTERNAL_ERROR] == 3
     assert len(told) == 3
     assert "'nobody'" in told[0]
     # The peer that they would have gone to is not to blame.
-    assert rig.traffic._proxy.router.failover.aside() == ()
+    assert rig.traffic.local.proxy.router.failover.aside() == ()

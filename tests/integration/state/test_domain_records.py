@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from typing import Any, cast
 
 import pytest
 from hypothesis import given
@@ -11,7 +12,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
 from smartgw.features.domains.records import MAX_SEEN, DomainClaim, Look, domain_key
-from smartgw.proxy.worker.messages import parted, registered_messages
+from smartgw.proxy.worker.topics import APPS, partition
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
@@ -103,9 +104,8 @@ class Routed:
         draft = Draft(self.desired)
         draft.take(KeyValueEntry(key, value, self.revision, 1.0))
         self.desired, difference = draft.done(self.revision, "b")
-        for message in registered_messages(difference.apps, self.desired):
-            if message["type"] == "registered":
-                self.table.register(*parted(message["changes"]))
+        for part in APPS.split(difference.apps, self.desired.update):
+            self.table.register(*partition(cast("Any", part)))
         return self.table.publish()
 
     def app(self, hostname: str) -> str | None:

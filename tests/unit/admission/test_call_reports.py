@@ -30,7 +30,7 @@ from smartgw.features.metering.data.output_counter import OutputCounter
 from smartgw.features.metering.data.usage import UsageReader
 from smartgw.features.metering.report import UsageReport, csv_line
 from smartgw.features.metering.usage import UsageKey, UsageSums
-from smartgw.proxy.worker.messages import encode
+from smartgw.proxy.worker.messages import Report, encode
 from smartgw.routing.access_policy import override_llm, read_terms, write_terms
 from smartgw.routing.model_prices import COST_SCALE
 from smartgw.transport.exchange import Exchange
@@ -195,7 +195,7 @@ def test_the_histograms_of_workers_add_up() -> None:
     for _ in range(2):
         worker = TrafficCounts()
         observe(worker, "chat", "llama", configured=True)
-        period.add(pickle.loads(encode({"traffic": worker})[4:])["traffic"])
+        period.add(pickle.loads(encode(Report({}, worker))[4:]).traffic)
     totals = ModelCounts(lambda _: "")
     totals.add(period.models, lambda _: True)
     text = metrics.render(gen_ai_families(totals.series))

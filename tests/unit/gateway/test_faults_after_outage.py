@@ -24,7 +24,7 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     monkeypatch.setattr(app, "_RETURN_SECONDS", 1e6)
     monkeypatch.setattr(app, "outage", lambda *_: ())
     monkeypatch.setattr(app, "lagging", lambda *_: ())
-    gateway = MagicMock(_local_plane=None)
+    gateway = MagicMock(_plane=None)
     gateway._bus.connected = connected
     gateway._bus.back_at = time.monotonic() - back_since
     gateway._shared.faults.return_value = [

@@ -3,15 +3,27 @@
 import asyncio
 import contextlib
 import socket
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from smartgw.proxy.worker.channel import HIGH_WATER, MOST_WAITING, Channel
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.messages import Message
+from smartgw.proxy.worker.messages import Publication, Request, Signal
 from tests.support.servers import PATIENCE
 
-PART = {"type": "apps", "add": ["x" * 16_000]}
+PART = "x" * 16_000
+
+
+async def connected(
+    end: socket.socket,
+    receive: Callable[[Any], None] = lambda _: None,
+    closed: Callable[[], None] = lambda: None,
+) -> Channel:
+    channel = Channel(receive, closed)
+    await channel.connect(end)
+    return channel
 
 
 async def fill(channel: Channel) -> int:
@@ -20,7 +32,7 @@ async def fill(channel: Channel) -> int:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1):
             while sent < 10_000:
-                channel.send({**PART, "number": sent})
+                channel.send(Request("apps", PART, sent))
                 sent += 1
                 await channel.room()
     return sent
@@ -29,16 +41,16 @@ async def fill(channel: Channel) -> int:
 async def test_a_side_that_is_behind_leaves_no_room() -> None:
     """11.1: who cannot keep up gets nothing more, and all of it in order when it can."""
     ours, theirs = socket.socketpair()
-    got: list[Message] = []
+    got: list[Request] = []
     sent, all_there = 0, asyncio.Event()
 
-    def take(message: Message) -> None:
+    def take(message: Request) -> None:
         got.append(message)
         if len(got) == sent:
             all_there.set()
 
-    there = await Channel.open(theirs, take, lambda: None)
-    here = await Channel.open(ours, take, lambda: None)
+    there = await connected(theirs, take)
+    here = await connected(ours, take)
     there.behind(True)
     there.behind(True)
     sent = await fill(here)
@@ -47,7 +59,7 @@ async def test_a_side_that_is_behind_leaves_no_room() -> None:
     there.behind(False)
     async with asyncio.timeout(PATIENCE):
         await all_there.wait()
-    assert [message["number"] for message in got] == list(range(sent))
+    assert [message.number for message in got] == list(range(sent))
     for channel in (here, there):
         channel.close()
     await asyncio.sleep(0)
@@ -58,19 +70,19 @@ async def test_a_worker_that_is_busy_is_sent_no_more(monkeypatch: pytest.MonkeyP
     free = asyncio.Event()
     done: list[int] = []
 
-    async def obey(worker: Worker, message: Message) -> None:
+    async def handle(worker: Worker, message: Request) -> None:
         await free.wait()
-        done.append(message["number"])
+        done.append(message.number)
 
-    monkeypatch.setattr(Worker, "_obey", obey)
+    monkeypatch.setattr(Worker, "_handle", handle)
     ours, theirs = socket.socketpair()
     worker = Worker(())
     running = asyncio.create_task(worker.run(theirs))
-    here = await Channel.open(ours, lambda message: None, lambda: None)
+    here = await connected(ours)
     sent = await fill(here)
     assert worker._messages.qsize() * 16_000 < 1 << 20
     free.set()
-    here.send({"type": "stop"})
+    here.send(Signal.STOP)
     async with asyncio.timeout(PATIENCE):
         await running
     assert done == list(range(sent))
@@ -82,17 +94,15 @@ async def test_one_large_message_does_not_close_the_channel() -> None:
     """A large rollout would otherwise kill every worker, and each replacement as it starts."""
     ours, theirs = socket.socketpair()
     received = asyncio.Queue[str]()
-    there = await Channel.open(
-        theirs, lambda message: received.put_nowait(message["type"]), lambda: None
-    )
-    here = await Channel.open(ours, lambda message: None, lambda: received.put_nowait("closed"))
-    here.send({"type": "trials", "trials": bytes(2 * MOST_WAITING)})
-    here.send({"type": "stats"})
+    there = await connected(theirs, lambda message: received.put_nowait(message.name))
+    here = await connected(ours, lambda message: None, lambda: received.put_nowait("closed"))
+    here.send(Publication("trials", bytes(2 * MOST_WAITING)))
+    here.send(Publication("stats", None))
     async with asyncio.timeout(PATIENCE):
         assert [await received.get(), await received.get()] == ["trials", "stats"]
         there.behind(True)
         for _ in range(2 * MOST_WAITING // 16_000):
-            here.send(PART)
+            here.send(Publication("apps", PART))
         assert await received.get() == "closed", "a side that does not read is still given up"
     there.close()
     await asyncio.sleep(0)

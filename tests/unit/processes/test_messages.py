@@ -1,20 +1,14 @@
 """What control process and workers say to each other."""
 
+from typing import TypeVar, cast
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import register
-from smartgw.proxy.worker.messages import (
-    PART_BYTES,
-    Frames,
-    Message,
-    apps_messages,
-    encode,
-    hosts_messages,
-    parted,
-    registered_messages,
-)
+from smartgw.proxy.worker.messages import Frames, Publication, encode
+from smartgw.proxy.worker.topics import APPS, HOSTS, PART_BYTES, partition
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import AppUpdate, HostUpdate
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
@@ -26,11 +20,14 @@ from tests.support.gateway import identity_of
 
 KEY = identity_of("host").public_key
 
+T = TypeVar("T")
 
-def passed(message: Message) -> Message:
-    """Return the message as the other process gets it."""
-    (there,) = Frames().feed(encode(message))
-    return there
+
+def passed(value: T) -> T:
+    """Return a published value as the other process gets it."""
+    (there,) = Frames().feed(encode(Publication("topic", value)))
+    assert isinstance(there, Publication)
+    return cast("T", there.value)
 
 
 def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
@@ -44,7 +41,7 @@ def test_messages_pass_however_they_are_cut(
     parts: list[dict[str, str]], data: st.DataObject
 ) -> None:
     """11.1: messages come out as they went in, wherever the stream is cut."""
-    messages = [{"parts": part, "type": "x"} for part in parts]
+    messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))
     frames, got, place = Frames(), [], 0
     while place < len(stream):
@@ -68,8 +65,8 @@ def test_hosts_come_out_as_they_went_in(
     """3.8, 1.4: a worker learns every change of a host, and what its connections may carry."""
     known = {name: host(name, *apps, cut=cut) for name, (apps, cut) in hosts.items()}
     updates, removed = [], []
-    for message in map(passed, hosts_messages([*known, *gone], known)):
-        some, left = parted(message["changes"])
+    for part in HOSTS.split([*known, *gone], known.get):
+        some, left = partition(passed(part))
         updates += some
         removed += left
     assert updates == list(known.values())
@@ -79,21 +76,11 @@ def test_hosts_come_out_as_they_went_in(
 def test_many_hosts_are_many_messages() -> None:
     """11.1: a whole table does not hold a worker's traffic up: it comes in small parts."""
     known = {f"h{n}": host(f"h{n}", f"app-{n}") for n in range(5_000)}
-    messages = list(hosts_messages(known, known))
-    assert max(len(encode(message)) for message in messages) < 2 * PART_BYTES
-    assert sum(len(message["changes"]) for message in messages) == 5_000
-
-
-@given(st.sets(st.text(max_size=200)), st.sets(st.text(max_size=200)), st.booleans())
-def test_declared_apps(before: set[str], after: set[str], complete: bool) -> None:
-    """11.2: the apps that exist, and whether all are known, arrive as a change."""
-    apps = set(before)
-    messages = list(apps_messages(after, before, complete))
-    for message in messages:
-        for app, declared in message.get("changes", {}).items():
-            (apps.add if declared else apps.discard)(app)
-    assert apps == after
-    assert messages[-1] == {"type": "complete", "complete": complete}
+    messages = list(HOSTS.split(known, known.get))
+    assert (
+        max(len(encode(Publication(HOSTS.name, message))) for message in messages) < 2 * PART_BYTES
+    )
+    assert sum(len(message) for message in messages) == 5_000
 
 
 @pytest.mark.parametrize(
@@ -113,7 +100,7 @@ def test_declared_apps(before: set[str], after: set[str], complete: bool) -> Non
 )
 def test_the_clusters_pass(view: ClusterView) -> None:
     """4.6, 11.1: workers see the clusters as the control process does, with whose keys verify."""
-    assert passed({"type": "clusters", "view": view})["view"] == view
+    assert passed(view) == view
 
 
 def test_the_largest_list_of_clusters_passes() -> None:
@@ -123,10 +110,10 @@ def test_the_largest_list_of_clusters_passes() -> None:
     data = list_text(*entries).replace(b", ", b",").replace(b": ", b":")
     assert MAX_BYTES * 0.8 < len(data) <= MAX_BYTES
     view = ClusterView(Mode.FRESH, "c1", parse(data))
-    assert passed({"type": "clusters", "view": view})["view"] == view
+    assert passed(view) == view
 
 
-def test_registered_apps_come_in_parts_and_are_one_change() -> None:
+def test_registered_apps_come_in_parts() -> None:
     """11.1: the workers get the desired state from one process; none waits for a large table."""
     apps = [
         register(app_id=f"app {n}", hostnames=[f"{w}.app-{n}.example" for w in ("a", "b", "c")])
@@ -149,14 +136,11 @@ def test_registered_apps_come_in_parts_and_are_one_change() -> None:
     for revision, app in enumerate(apps, 1):
         draft.take(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
     desired, _ = draft.done(len(apps), "b")
-    *parts, last = [
-        passed(message)
-        for message in registered_messages([*(app.app_id for app in apps), "gone"], desired)
-    ]
-    assert last == {"type": "publish", "linked": ()}
+    ids = [*(app.app_id for app in apps), "gone"]
+    parts = [passed(part) for part in APPS.split(ids, desired.update)]
     assert len(parts) > 3
-    assert all(len(encode(part)) < 2 * PART_BYTES for part in parts)
-    told = [app for part in parts for app in parted(part["changes"])[0]]
+    assert all(len(encode(Publication(APPS.name, part))) < 2 * PART_BYTES for part in parts)
+    told = [app for part in parts for app in partition(part)[0]]
     assert told == [desired.update(app.app_id) for app in apps]
     assert isinstance(told[0], AppUpdate)
-    assert [gone for part in parts for gone in parted(part["changes"])[1]] == ["gone"]
+    assert [gone for part in parts for gone in partition(part)[1]] == ["gone"]

@@ -7,7 +7,7 @@ from smartgw.features.metering import usage as book
 from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import count, entry_of
-from smartgw.proxy.worker.messages import Frames, encode
+from smartgw.proxy.worker.messages import Frames, Report, encode
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
 
@@ -32,7 +32,9 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
             counts.count("flood", f"host{number}", 200, 0.1)
         if worker:
             count([entry_of(exchange, 0.1, "c1")], counts, {})
-        total.add(Frames().feed(encode({"traffic": counts}))[0]["traffic"])
+        (report,) = Frames().feed(encode(Report({}, counts)))
+        assert isinstance(report, Report)
+        total.add(report.traffic)
     ledger = UsageBook()
     ledger.add(DAY, total.calls, total.tenants)
 

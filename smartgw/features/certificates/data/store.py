@@ -5,9 +5,8 @@ It is imported only with `listen.https`, because the libraries take 7 MiB.
 
 import asyncio
 import logging
-import ssl
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,13 +16,10 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.features.certificates.data.files import POLL_SECONDS, FollowedCertificates
 from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
-from smartgw.features.probes.findings import fingerprint
 from smartgw.proxy.https import HttpsRules
-from smartgw.proxy.proxy import Proxy
+from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.transport.downstream.certificates import ServerCertificates
 from smartgw.transport.downstream.https import HttpsServer
-from smartgw.transport.downstream.listener import Listener
-from smartgw_certs.choice import Certificate
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.tasks import end
 
@@ -33,13 +29,11 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-class Https:
-    """The HTTPS server and its certificates.
+class Https(Extension):
+    """The HTTPS server and its certificates."""
 
-    Create it in its loop, `start` it, then accept with `server.protocol`.
-    """
-
-    def __init__(self, settings: Settings, listening: Listener, proxy: Proxy) -> None:
+    def __init__(self, plane: LocalDataPlane) -> None:
+        settings, proxy = plane.settings, plane.proxy
         self._files = settings.section(CertsConfig).files
         self._followed = _read(self._files)
         self._certificates = ServerCertificates(
@@ -47,16 +41,16 @@ class Https:
             lambda name: proxy.router.snapshot.serves(name.encode()),
             _PROTOCOLS,
         )
-        self._brought: Sequence[Certificate] = ()
         self._ordered: SleepingCertificates | None = None
         self._ordering: dict[str, PendingOrder] = {}
         self._vault = partial(make_vault, settings)
         self._use()
         self._task: asyncio.Task[None] | None = None
-        self.server = HttpsServer(listening, self._certificates)
+        self._server = HttpsServer(plane.listeners.server, self._certificates)
         self._rules = HttpsRules(self._certificates.has_valid)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)
+        plane.listeners.serve_https(self._server.protocol, self._certificates)
 
     def start(self) -> None:
         """Start to follow the certificate files."""
@@ -74,16 +68,13 @@ class Https:
         certs = settings.section(CertsConfig)
         port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
         self._rules.configure(redirect=certs.redirect, port=port)
-        self.server.hsts = certs.hsts
+        self._server.hsts = certs.hsts
         self._certificates.base_domain = settings.base_domains[0]
         self._files = certs.files
 
-    def serve(self, records: Path, changes: Mapping[str, PendingOrder | None]) -> None:
-        """Serve the gateways' own certificates in the file `records`.
-
-        Apply changed orders for new ones, by their keys. None removes one.
-        """
-        # Late, for gateways with certificates of their own only.
+    def serve_records(self, records: Path) -> None:
+        """Serve the certificates that the gateways have ordered, from their file."""
+        # Imported late, because other gateways have only the operator's certificates.
         from smartgw.features.certificates.data.cache import SleepingCertificates
 
         if self._ordered is None or self._ordered.path != records:
@@ -93,31 +84,19 @@ class Https:
             assert vault is not None, "the settings name a key"
             self._ordered = SleepingCertificates(records, vault)
             self._certificates.search(self._ordered.find)
+
+    def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
+        """Answer the ACME challenges of changed orders. None removes an order."""
         for key, order in changes.items():
             self._ordering.pop(key, None)
             if order is not None:
                 self._ordering[key] = order
         self._rules.expect(self._ordering.values())
 
-    @property
-    def brought(self) -> Sequence[Certificate]:
-        """The operator's certificates."""
-        return self._brought
-
-    def fingerprint(self, hostname: str) -> str | None:
-        """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""
-        found = self._certificates.valid(hostname)
-        if found is not None and found.wake is not None:
-            found = found.wake()
-        if found is None:
-            return None
-        first, end, _ = found.chain.decode().partition("-----END CERTIFICATE-----")
-        return fingerprint(ssl.PEM_cert_to_DER_cert(first + end))
-
     def _use(self) -> None:
-        before, self._brought = self._brought, self._followed.current
-        gone, come = set(before), set(self._brought)
-        self._certificates.replace(gone - come, come - gone)
+        before, current = set(self._certificates.from_files), self._followed.current
+        self._certificates.replace(before - set(current), set(current) - before)
+        self._certificates.from_files = current
 
     def faults(self) -> Iterator[PartFault]:
         """Yield what is wrong now."""

@@ -1,8 +1,5 @@
 """Chooses the keys that sign the ids of stored responses (contract 13.24)."""
 
-import os
-import secrets
-from functools import cache
 from typing import Final
 
 from smartgw.base.identity import own_identity
@@ -12,13 +9,12 @@ from smartgw.features.metering.data.response_ids import ResponseKeys
 from smartgw_hosts import keyfile
 
 _PURPOSE: Final = b"smartgw-resp-key"
-_VARIABLE: Final = "_SMARTGW_RESPONSE_KEY"
 
 
-def load_response_keys(settings: Settings) -> ResponseKeys:
+def load_response_keys(settings: Settings, random_key: bytes) -> ResponseKeys:
     """Derive the keys from the encryption keys, which outlast a rotation of the cluster's key.
 
-    A gateway without any key file uses a random key, so its ids are valid until it restarts.
+    A gateway without any key file uses `random_key`, so its ids are valid until it restarts.
 
     Raises:
         keyfile.KeyFileError: a key file cannot be read.
@@ -26,14 +22,4 @@ def load_response_keys(settings: Settings) -> ResponseKeys:
     identities = [keyfile.load(path) for path in key_files(settings)]
     if not identities and (own := own_identity(settings)) is not None:
         identities = [own]
-    return ResponseKeys([one.secret(_PURPOSE) for one in identities] or [_random_key().encode()])
-
-
-def worker_environment() -> dict[str, str]:
-    """Return the environment in which a worker has the same random key as this process."""
-    return {**os.environ, _VARIABLE: _random_key()}
-
-
-@cache
-def _random_key() -> str:
-    return os.environ.pop(_VARIABLE, "") or secrets.token_urlsafe(32)
+    return ResponseKeys([one.secret(_PURPOSE) for one in identities] or [random_key])

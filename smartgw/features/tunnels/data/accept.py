@@ -4,16 +4,17 @@ import asyncio
 import json
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from collections.abc import Sequence
+from typing import Final, cast
 
 from smartgw.base.client_ip import ip_of
 from smartgw.base.client_key import caller_of
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.telemetry.labels import TunnelEnd
+from smartgw.features.tunnels.data.topics import ADMIT, ENDED, ROUND_TRIPS
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.proxy.proxy import Proxy
+from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import (
     NONCE_SECONDS,
@@ -28,10 +29,9 @@ from smartgw.routing.tunnels import (
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
-from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.tunnel_client import PING_SECONDS, TunnelClient
 from smartgw.transport.upstream.tunnel_pool import TunnelPool
-from smartgw_hosts.http.heads import HTTP_2, Bounds
+from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
 from smartgw_hosts.tasks import end
 from smartgw_hosts.tunnel.opening import (
@@ -47,28 +47,12 @@ from smartgw_hosts.tunnel.opening import (
 )
 from smartgw_hosts.tunnel.windows import Windows
 
-if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
-
 _MAX_OPENINGS: Final = 256
 """Maximum number of unfinished openings of a process (13.12)."""
 _ASIDE_INTERVAL: Final = 0.25
 """At least between two pauses in accepting, which strangers can cause too."""
 _LOOK_SECONDS: Final = 0.005
 """Until the first look whether a whole message is there. Each next look takes twice as long."""
-
-
-class TunnelControl(Protocol):
-    """The control process, which knows the enrolments."""
-
-    async def judge(self, asked: AskedOpening) -> AdmittedTunnel | RefusedTunnel:
-        """Decide about an opening."""
-
-    def ended(self, ended: EndedTunnel) -> None:
-        """Record the end of a tunnel that was accepted."""
-
-    def measured(self, place_id: str, round_trips: Mapping[int, float]) -> None:
-        """Record the round trips of tunnels in seconds, by their number."""
 
 
 class _Accepted:
@@ -111,33 +95,16 @@ class _Accepted:
 
 
 class Tunnels:
-    """Made when the first host dials.
+    """The tunnels of one process. `places` are the processes that hosts should dial."""
 
-    Args:
-        place_id: names this process to hosts.
-        control: decides about openings.
-        step_aside: has another worker accept the next connections.
-    """
-
-    def __init__(
-        self,
-        settings: "Settings",
-        proxy: Proxy,
-        pools: Pools,
-        bounds: Bounds,
-        place_id: str,
-        places: Sequence[TunnelPlace],
-        control: TunnelControl,
-        step_aside: Callable[[], None],
-    ) -> None:
-        self.bounds = bounds
+    def __init__(self, plane: LocalDataPlane, places: Sequence[TunnelPlace]) -> None:
+        self.bounds = plane.bounds
         self.names = response_names()
-        self.pools = pools
-        self._proxy = proxy
-        self._cluster = settings.cluster
-        self._place_id = place_id
-        self._control = control
-        self._step_aside = step_aside
+        self.pools = plane.pools
+        self._plane = plane
+        self._proxy = plane.proxy
+        self._place_id = plane.process.place_id
+        self._control = plane.control
         self._aside_at = 0.0
         self._windows = Windows()
         self._opening: set[asyncio.Task[None]] = set()
@@ -145,14 +112,13 @@ class Tunnels:
         self._count = 0
         self._measuring: asyncio.TimerHandle | None = None
         self._places = b""
-        self._known_places = places
-        self._keys: Sequence[PublicKey] = ()
-        self.configure(settings)
+        self._keys: Sequence[PublicKey] = plane.proxy.router.view.own_keys
+        self.configure()
         self.follow(places)
 
-    def configure(self, settings: "Settings") -> None:
-        """Apply settings to new tunnels."""
-        self._most = settings.section(TunnelsConfig).streams
+    def configure(self) -> None:
+        """Apply the data plane's settings to new tunnels."""
+        self._max_streams = self._plane.settings.section(TunnelsConfig).streams
 
     def follow(self, places: Sequence[TunnelPlace]) -> None:
         """Tell all hosts which places there are, and the cluster's keys."""
@@ -214,8 +180,8 @@ class Tunnels:
         if now >= self._aside_at:
             # The host needs every worker, and the kernel may always lead it to the same one.
             self._aside_at = now + _ASIDE_INTERVAL
-            self._step_aside()
-        body = Greeting(self._cluster, self._place_id, nonce).encode()
+            self._plane.listeners.server.step_aside()
+        body = Greeting(self._plane.settings.cluster, self._place_id, nonce).encode()
         self._answer(exchange, 200, [], body, close=False)
 
     async def _take(self, exchange: Exchange, downstream: Http1Downstream) -> None:
@@ -248,13 +214,13 @@ class Tunnels:
             local=_is_local(client),
             capacity=self.pools.most,
         )
-        answer = await self._control.judge(asked)
+        answer = await self._control.call(ADMIT, asked)
         if isinstance(answer, RefusedTunnel):
             if not exchange.over:
                 self._refuse(exchange, answer.fault, answer.detail, answer.wait)
         elif exchange.over or downstream.following:
             # It has left, or does not keep to the protocol.
-            self._control.ended(EndedTunnel(self._place_id, number, TunnelEnd.LOST))
+            self._control.notify(ENDED, EndedTunnel(self._place_id, number, TunnelEnd.LOST))
             self._proxy.give_up(exchange, Reason.BAD_REQUEST)
         else:
             self._admit(exchange, downstream, number, answer)
@@ -273,7 +239,7 @@ class Tunnels:
             admitted=admitted,
             windows=self._windows,
             places=self._places,
-            most=self._most,
+            most=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
         pool.add(tunnel)
@@ -288,12 +254,12 @@ class Tunnels:
         if self._tunnels:
             self._measuring = self.pools.loop.call_later(PING_SECONDS, self._measure)
             found = {number: tunnel.round_trip for number, tunnel in self._tunnels.items()}
-            self._control.measured(self._place_id, found)
+            self._control.notify(ROUND_TRIPS, (self._place_id, found))
 
     def ended(self, number: int, how: TunnelEnd) -> None:
         """Forget a tunnel that has closed."""
         self._tunnels.pop(number, None)
-        self._control.ended(EndedTunnel(self._place_id, number, how))
+        self._control.notify(ENDED, EndedTunnel(self._place_id, number, how))
         self.pools.freed()
 
     # ---- answers ----

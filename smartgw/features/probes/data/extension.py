@@ -1,13 +1,18 @@
-"""The answer of a gateway to a probe: who it is, and how the request has come to it."""
+"""Answers a probe with who this gateway is, and how the request reached it (contract 16.18)."""
 
 import json
 import time
+from functools import partial
 from typing import Final
 
 from smartgw.features.probes.data.nonce import PATH, ProbedGateway
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.topics import Stage, Topic
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange
 
+PROBED_GATEWAY: Final = Topic[ProbedGateway]("probed gateway", Stage.AFTER_APPS)
+"""Which probes are answered, and with what. It names a generation, so it follows the apps."""
 _OF_PROXIES: Final = {
     b"via": headers.VIA,
     b"forwarded": headers.FORWARDED,
@@ -16,6 +21,15 @@ _OF_PROXIES: Final = {
 """Fields that the parser takes out of the lines."""
 _SENT: Final = frozenset((b"host", b"user-agent", b"connection"))
 """The fields that a probe sends."""
+
+
+def install(plane: LocalDataPlane) -> None:
+    """Subscribe to `PROBED_GATEWAY`."""
+
+    def update(gateway: ProbedGateway) -> None:
+        plane.proxy.answer_probe = partial(answer_probe, gateway)
+
+    plane.handlers.subscribe(PROBED_GATEWAY, update)
 
 
 def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:

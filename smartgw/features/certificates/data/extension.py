@@ -1,0 +1,29 @@
+"""Serves HTTPS in a data plane that has `listen.https` (contract 9.4)."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.proxy.worker.topics import KeyedTopic, Stage, Topic
+
+if TYPE_CHECKING:
+    from smartgw_certs.pending import PendingOrder
+
+RECORDS_FILE: Final = Topic[Path]("certificate file", Stage.FIRST, in_control_process=True)
+"""The file with the certificates that the gateways have ordered."""
+ORDERS: Final["KeyedTopic[PendingOrder]"] = KeyedTopic(
+    "certificate orders", Stage.FIRST, acknowledged=True, in_control_process=True
+)
+"""The orders whose ACME challenges are answered, by the key of their record."""
+
+
+def install(plane: LocalDataPlane) -> None:
+    """Add the HTTPS server and its filters."""
+    if plane.settings.listen.https:
+        # Imported late, because the libraries take 7 MiB.
+        from smartgw.features.certificates.data.store import Https
+
+        https = Https(plane)
+        plane.extensions.append(https)
+        plane.handlers.subscribe(RECORDS_FILE, https.serve_records)
+        plane.handlers.subscribe(ORDERS, https.update_orders)

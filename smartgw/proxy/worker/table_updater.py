@@ -1,0 +1,217 @@
+"""Keeps the routing table of one process up to date, in slices that leave time for requests."""
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from smartgw.base.os import memory
+from smartgw.base.settings.core import Settings
+from smartgw.base.vault import make_vault
+from smartgw.proxy.app_rules import platform_plugins
+from smartgw.proxy.proxy import Proxy
+from smartgw.proxy.worker import topics
+from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
+from smartgw.proxy.worker.url_upstreams import UrlUpstreams
+from smartgw.routing.snapshot import Snapshot
+from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate, PlatformUpdate, RoutingTable
+from smartgw.transport.downstream.listener import Listener
+
+POLL_SECONDS: Final = 0.005
+"""The interval of polls that wait for a change to take effect."""
+_FIRST_SLICE: Final = 0.01
+"""Seconds of work on the first state between two iterations of the event loop."""
+_MANY_HOSTS: Final = 8
+"""While so many hosts wait, the garbage collector is kept off the table."""
+
+AppLookup = Callable[[str], Update | None]
+"""Returns the update for the id of an app or a domain in one version of the shared state."""
+
+
+@dataclass
+class _Generation:
+    """A version of the shared state, and the ids that have changed in it."""
+
+    lookup: AppLookup
+    apps: set[str] = field(default_factory=set)
+    linked: list[Collection[str]] = field(default_factory=list)
+
+
+class TableUpdater:
+    """Subscribes to hosts and apps, and gives the router each new snapshot.
+
+    It is the `ChangeTarget` of `changes`.
+    """
+
+    def __init__(
+        self, settings: Settings, proxy: Proxy, server: Listener, handlers: topics.Handlers
+    ) -> None:
+        # With a shared state, the suspended apps are unknown until that state has been read.
+        stateless = not settings.state.bucket
+        self.table = RoutingTable(settings.base_domains, settings.hostnames, announced=stateless)
+        self.vault = make_vault(settings)
+        self.changes = ChangeQueue(self, self.table, self.vault, loaded=stateless)
+        self.urls = UrlUpstreams(proxy.router.pools, self.table)
+        self._proxy = proxy
+        self._server = server
+        # A remote gateway cannot tell an unregistered app from a closed one of another tenant.
+        self._announced = settings.apps == "announced" and not settings.state.sources
+        self._platform = proxy.filters.platform
+        self._declared: set[str] = set()
+        self._apps: Collection[str] = ()
+        self._complete = False
+        self._due: _Generation | None = None
+        self._staging: _Generation | None = None
+        self._registering: asyncio.TimerHandle | None = None
+        self._stepping: asyncio.TimerHandle | None = None
+        self._settling = memory.Settling()
+        self._rebuilding = memory.Rebuilding(time.monotonic())
+        handlers.subscribe(topics.HOSTS, self._update_hosts)
+        handlers.subscribe(topics.APPS, self.changes.stage)
+        handlers.subscribe(topics.APPS_COMMITTED, self.changes.submit)
+        handlers.subscribe(topics.DECLARED_APPS, self._update_declared)
+        handlers.subscribe(topics.COMPLETE, self._declare)
+        self._publish(self.table.snapshot)
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """The routing table that new requests use."""
+        return self._proxy.router.snapshot
+
+    @property
+    def settled(self) -> bool:
+        """Whether all known registered apps are in the routing table."""
+        return self.changes.loaded and self._registering is None and self.changes.idle
+
+    async def in_force(self) -> None:
+        """Wait until requests follow everything registered so far, but not for later changes."""
+        changes = self.changes
+        unsubmitted = (self._staging is not None) + (self._due is not None)
+        sequence = changes.next_sequence - 1 + unsubmitted
+        while not (changes.loaded and changes.has_published(sequence)):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    def configure(self, settings: Settings) -> None:
+        """Apply changed base domains and hostnames."""
+        self._publish(self.table.rename(settings.base_domains, settings.hostnames))
+
+    def stop(self) -> None:
+        """Abandon all changes that are not active yet."""
+        self.changes.stop()
+        for timer in (self._registering, self._stepping):
+            if timer is not None:
+                timer.cancel()
+
+    def _update_hosts(self, changes: Mapping[str, HostUpdate | None]) -> None:
+        """Apply changed and removed hosts. They lose requests at once, and gain them in steps."""
+        updates, removed = topics.partition(changes)
+        pools = self._proxy.router.pools
+        self._flush()
+        self._publish(self.table.apply(updates, removed))
+        for host_id in removed:
+            # There will be no more news of it, not even that it lost its enrollment (1.4).
+            pools.follow(host_id, None, cut=True)
+        for host in updates:
+            pools.dialler.learn(host)
+            pools.follow(host.host_id, self.table.entry(host.host_id), host.cut)
+            pools.restrict(host.host_id, host.may_carry)
+            if host.unresponsive:
+                pools.move_reads(host.host_id)
+
+    def _update_declared(self, changes: Mapping[str, bool | None]) -> None:
+        for app_id, declared in changes.items():
+            (self._declared.add if declared else self._declared.discard)(app_id)
+
+    def _declare(self, complete: bool) -> None:
+        self._apps = frozenset(self._declared)
+        self._complete = complete
+        # An app whose registration is still being processed must not be reported as unknown.
+        caught_up = self.snapshot.complete or (self._registering is None and self.changes.idle)
+        self._publish(self.table.declare(self._apps, complete and caught_up))
+
+    def register(
+        self, lookup: AppLookup, app_ids: Collection[str], linked: Sequence[Collection[str]] = ()
+    ) -> None:
+        """Apply changed apps straight from this process's shared state. See `DataPlane.register`.
+
+        This is the counterpart of a worker's feed: both look the apps up in slices, and merge the
+        changes that arrive meanwhile.
+        """
+        due = self._due = self._due or _Generation(lookup)
+        due.lookup = lookup
+        due.apps.update(app_ids)
+        due.linked += linked
+        if self._registering is None:
+            self._stage_slice()
+
+    def _stage_slice(self) -> None:
+        """Pass a part of the oldest generation to the queue. Later writes go into the next one."""
+        self._registering = None
+        self._flush()
+        if self._staging is None:
+            self._staging = self._due
+            self._due = None
+        generation = self._staging
+        assert generation is not None
+        # Before the first state is active, there are no requests to delay.
+        first = not self.changes.loaded
+        end = time.monotonic() + (_FIRST_SLICE if first else SLICE_SECONDS)
+        while generation.apps and time.monotonic() < end:
+            app_id = generation.apps.pop()
+            self.changes.stage({app_id: generation.lookup(app_id)})
+        if not generation.apps:
+            self._staging = None
+            self.changes.submit(generation.linked)
+        if self._staging is not None or self._due is not None:
+            loop = asyncio.get_running_loop()
+            self._registering = loop.call_later(0 if first else SLICE_SECONDS, self._stage_slice)
+
+    def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
+        """Suspend apps regardless of their registration, or stop doing so."""
+        self._publish(self.table.force_suspended(app_ids, forced=forced))
+        for app_id in app_ids:
+            self.urls.refresh(app_id)
+
+    def take_apps(self, updates: Sequence[Update], gone: Sequence[str]) -> None:
+        """Process updates whose rules are compiled. They take effect with `publish_apps`."""
+        self._flush()
+        known: list[AppUpdate | DomainUpdate] = []
+        for update in updates:
+            if isinstance(update, PlatformUpdate):
+                self._platform = platform_plugins(update, self.vault)
+            else:
+                known.append(update)
+        self.table.register(known, gone)
+        for app_id in (*(one.app_id for one in known if isinstance(one, AppUpdate)), *gone):
+            self.urls.refresh(app_id)
+        self._settling.note(len(updates) + len(gone))
+
+    def publish_apps(self) -> None:
+        """Activate all updates from `take_apps`."""
+        self._proxy.filters.platform = self._platform
+        snapshot = self.table.publish()
+        replaced, self.table.replaced = self.table.replaced, []
+        memory.let_go(replaced)
+        if self._announced:
+            snapshot = self.table.admit()
+        if self._complete and not snapshot.complete:
+            snapshot = self.table.declare(self._apps, True)
+        self._publish(snapshot)
+
+    def _publish(self, snapshot: Snapshot) -> None:
+        self._proxy.router.snapshot = snapshot
+        if self.table.behind and self._stepping is None:
+            pause = SLICE_SECONDS if self._server.accepting else 0
+            self._stepping = asyncio.get_running_loop().call_later(pause, self._step)
+
+    def _step(self) -> None:
+        self._stepping = None
+        self._flush()
+        self._publish(self.table.step())
+        much_left = self.table.waiting >= _MANY_HOSTS
+        self._rebuilding.note(len(self.snapshot.apps), time.monotonic(), much_left=much_left)
+
+    def _flush(self) -> None:
+        """Write pending responses, so that they do not wait for the work on the table."""
+        self._proxy.flush_queue.end()

@@ -1,0 +1,198 @@
+"""The typed interface between the control plane and the processes that carry traffic.
+
+The control plane publishes to a `Topic`, and every data plane passes the value to its subscribers.
+A worker that starts later is sent the current value of each topic. An `Event` is not retained and
+may go in either direction, and a `Call` has a response. A feature declares its own topics in its
+`data` module. The same code serves one process and several workers, so values must be picklable.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum, auto
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.explain import Question
+from smartgw.proxy.worker.change_queue import Update
+from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+PART_BYTES: Final = 16_384
+
+
+class Stage(IntEnum):
+    """The order in which a worker is sent the topics that have changed.
+
+    `IMMEDIATE` values overtake all others and ignore backpressure, so they must be small.
+    """
+
+    IMMEDIATE = auto()
+    FIRST = auto()
+    HOSTS = auto()
+    API_KEYS = auto()
+    APPS = auto()
+    AFTER_APPS = auto()
+    COMPLETE = auto()
+    LAST = auto()
+
+
+@dataclass(frozen=True, eq=False)
+class Event(Generic[T]):
+    """A one-way message with a value of type `T`. The name must be unique."""
+
+    name: str
+
+
+@dataclass(frozen=True, eq=False)
+class Call(Generic[T, R]):
+    """A request with an argument of type `T` and a response of type `R`."""
+
+    name: str
+
+
+@dataclass(frozen=True, eq=False)
+class Topic(Event[T]):
+    """A value that the control plane publishes. A worker that lags gets only the latest one.
+
+    Attributes:
+        acknowledged: Workers confirm each value. See `DataPlane.delivered`.
+        in_control_process: The control process's own data plane gets the value even when workers
+            carry the traffic.
+    """
+
+    stage: Stage
+    acknowledged: bool = False
+    in_control_process: bool = False
+
+
+class DeferredTopic(Topic[T]):
+    """A topic whose coroutine subscriber runs after the apps published before it are active.
+
+    Other topics do not wait for it, because they may bring suspensions or revoked keys.
+    """
+
+
+@dataclass(frozen=True, eq=False)
+class KeyedTopic(Topic[Mapping[str, T | None]]):
+    """A table that the control plane publishes. Subscribers get the changes; None removes a key.
+
+    Attributes:
+        size: Estimates the pickled size of a value in bytes.
+        part_bytes: A message ends after this size, so that a worker can serve requests in between.
+    """
+
+    size: Callable[[T], int] = lambda value: 300
+    part_bytes: int = PART_BYTES
+
+    def split(
+        self, keys: Iterable[str], lookup: Callable[[str], T | None]
+    ) -> Iterator[dict[str, T | None]]:
+        """Yield the values of some keys in parts. A value is looked up when its part is due."""
+        part: dict[str, T | None] = {}
+        total = 0
+        for key in keys:
+            value = part[key] = lookup(key)
+            total += len(key) + (_REMOVAL_BYTES if value is None else self.size(value))
+            if total >= self.part_bytes:
+                yield part
+                part, total = {}, 0
+        if part:
+            yield part
+
+
+_REMOVAL_BYTES: Final = 60
+
+
+def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
+    """Return the changed values and the removed keys of a keyed topic's changes."""
+    changed = [value for value in changes.values() if value is not None]
+    return changed, [key for key, value in changes.items() if value is None]
+
+
+class ControlLink(Protocol):
+    """A data plane's way to the control plane, which may be in the same process or in another."""
+
+    def notify(self, event: Event[T], value: T) -> None:
+        """Send an event."""
+
+    async def call(self, call: Call[T, R], argument: T) -> R:
+        """Send a request and return the response."""
+
+
+class Handlers:
+    """The subscribers and request handlers of one side."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, list[Callable[[Any], Any]]] = {}
+
+    def subscribe(self, event: Event[T], subscriber: Callable[[T], object]) -> None:
+        """Pass every later value of an event or a topic to a subscriber."""
+        self._by_name.setdefault(event.name, []).append(subscriber)
+
+    def handle(self, call: Call[T, R], handler: Callable[[T], Awaitable[R]]) -> None:
+        """Set the handler that responds to a call."""
+        self._by_name[call.name] = [handler]
+
+    def notify(self, event: Event[T], value: T) -> None:
+        """Pass a value to the subscribers, if there are any."""
+        self.dispatch(event.name, value)
+
+    async def call(self, call: Call[T, R], argument: T) -> R:
+        """Return the response of a call's handler."""
+        response: R = await self.dispatch_async(call.name, argument)
+        return response
+
+    def dispatch(self, name: str, value: object) -> None:
+        """Pass a value from a channel to the subscribers."""
+        for subscriber in self._by_name.get(name, ()):
+            subscriber(value)
+
+    async def dispatch_async(self, name: str, value: object) -> Any:
+        """Pass a value to the coroutine that handles a call or a deferred topic."""
+        (handler,) = self._by_name[name]
+        return await handler(value)
+
+
+def _host_bytes(host: HostUpdate) -> int:
+    return 300 + sum(map(len, (*host.apps, *host.granted)))
+
+
+def _app_bytes(update: Update) -> int:
+    names = (*update.hostnames, *update.policy.origins) if isinstance(update, AppUpdate) else ()
+    rules = None if isinstance(update, DomainUpdate) else update.rules
+    return 60 + sum(map(len, (*names, rules or b"")))
+
+
+# ---- from the control plane ----
+
+ACCESS_STALE: Final = Topic[bool]("access stale", Stage.IMMEDIATE)
+"""Whether the gateway's knowledge of who may call is too old to be used (contract 14.21)."""
+CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
+"""The clusters for new requests (contract 4.6)."""
+HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
+API_KEYS: Final = KeyedTopic[ApiKey]("api keys", Stage.API_KEYS)
+"""Requests that a changed key no longer allows are ended (contract 14.5)."""
+APPS: Final = KeyedTopic[Update]("apps", Stage.APPS, size=_app_bytes, part_bytes=4_096)
+"""Registered apps, domains and the platform's plugins. See `DataPlane.register`."""
+APPS_COMMITTED: Final = Event[Sequence[Collection[str]]]("apps committed")
+"""Follows the last part of a change of `APPS`, with the groups of ids that take effect together."""
+DECLARED_APPS: Final = KeyedTopic[bool]("declared apps", Stage.AFTER_APPS, size=lambda _: 3)
+"""The apps that exist without an announcement. They take effect with the next `COMPLETE`."""
+COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
+"""Whether the control plane knows all apps."""
+IN_FORCE: Final = Topic[None]("in force", Stage.LAST, acknowledged=True)
+"""A barrier: a worker acknowledges it when its requests follow everything published before."""
+EXPLAIN: Final = Call[Question, dict[str, Any] | None]("explain")
+
+# ---- to the control plane ----
+
+HOST_UNREACHABLE: Final = Event[str]("host unreachable")
+CLUSTERS_STALE: Final = Event[None]("clusters stale")
+"""A host knows a newer list of clusters (contract 4.8)."""
+WORKER_EXITED: Final = Event[str]("worker exited")
+"""Carries the worker's `ProcessConfig.place_id`. It may be sent more than once."""
+ISSUER_KEYS: Final = Call[tuple[str, str | None], tuple[bytes | None, bool]]("issuer keys")
+"""The arguments and the result of `IssuerSource.issuer_keys`."""
