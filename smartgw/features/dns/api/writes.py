@@ -15,7 +15,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -64,6 +64,7 @@ _CATCH_UP: Final = 2.0
 """Seconds to wait for a concurrent change before the next attempt."""
 _TURN: Final = 5.0
 """Maximum time that a write waits for earlier writes to the same zone."""
+_NOTHING: Final = Differences((), (), complete=True)
 _CONTENDED: Final = "others changed the zone at the same time, again and again; nothing is stored"
 _UNKNOWN: Final = "the zones are not known yet, for the bus has not been there"
 
@@ -83,8 +84,53 @@ class Plan:
     advice: Sequence[Finding] = ()
 
 
-Make = Callable[[Version | None], Plan]
-"""Plans a change of the present zone. Raises EditRefused or ApiError. It may run in a thread."""
+@dataclass(frozen=True, slots=True)
+class ZoneChange:
+    """A requested change of one zone.
+
+    Attributes:
+        origin: The name of the zone.
+        make: Plans the change, given the current zone. Raises EditRefused or ApiError. It is called
+            again after a conflict, possibly in a thread.
+        action: The action in the audit log.
+        dry_run: Report the effects without storing anything.
+        subject: Further fields of the subject in the audit log.
+        exists: Returns whether the changed object exists. By default that is the zone.
+        large: The request is large, so it is processed in a thread.
+        whole: The new zone replaces all of the old one.
+        force: Delete a signed zone even if its parent still has a DS record.
+    """
+
+    origin: bytes
+    make: Callable[[Version | None], Plan]
+    action: str
+    dry_run: bool
+    subject: Mapping[str, str] = field(default_factory=dict)
+    exists: Callable[[Version | None], bool] = lambda before: before is not None
+    large: bool = False
+    whole: bool = False
+    force: bool = False
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """A change, planned against one version of its zone.
+
+    Attributes:
+        over: The stored head if it is not that of `before`.
+        large: Work on the zone runs in a thread.
+        ends_signing: The plan deletes a signed zone. Set by the check.
+        effects: The answers that change. Set by the check.
+    """
+
+    change: ZoneChange
+    dns: Nameserver
+    before: Version | None
+    over: Stored | Skipped | None
+    plan: Plan
+    large: bool
+    ends_signing: bool = False
+    effects: Differences = _NOTHING
 
 
 class ZoneWrites:
@@ -110,71 +156,62 @@ class ZoneWrites:
             raise not_stored(StateUnavailable(_UNKNOWN))
         return self.known()
 
-    async def change(
-        self,
-        call: Call,
-        origin: bytes,
-        make: Make,
-        *,
-        action: str,
-        dry_run: bool,
-        subject: Mapping[str, str] | None = None,
-        exists: Callable[[Version | None], bool] | None = None,
-        large: bool = False,
-        whole: bool = False,
-        force: bool = False,
-    ) -> Reply:
-        """Apply the change that `make` plans, if the request's conditions hold.
-
-        Args:
-            exists: returns whether the changed object exists, by default the zone.
-            large: the request is large, so it is processed in a thread.
-            whole: the new zone replaces all of the old one.
-            force: delete a signed zone whatever its parent has.
-        """
-        async with self._turn(origin) if not dry_run else contextlib.nullcontext():
+    async def change(self, call: Call, change: ZoneChange) -> Reply:
+        """Plan, check and commit a change if the request's conditions hold. Raises ApiError."""
+        async with contextlib.nullcontext() if change.dry_run else self._turn(change.origin):
             match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
             for _ in range(_ATTEMPTS):
-                dns = self._writable()
-                before = await self._newest(dns, origin, dry_run=dry_run)
-                over = _replaced(dns, origin, whole=whole)
-                there = before is not None if exists is None else exists(before)
-                _check(match, none_match, before, there=there)
-                try:
-                    plan = await self._work(large or _is_large(before, None), make, before)
-                except ApiError as error:
-                    raise self.explained(error, origin) from None
-                if before is not None and plan.zone is before.zone and over is None:
-                    return _reply(origin, before, plan, _NOTHING, dry_run=dry_run)
-                large = large or _is_large(before, plan.zone)
-                await self._work(large, _check_signed, dns.zones.catalog, before, plan)
-                ends_signing = plan.zone is None and dns.keys.signing(origin) is not None
-                if ends_signing and not force:
-                    dns.hasten(origin)
-                    with _refusals():
-                        await dns.keys.check_end(origin, store=False)
-                told = await self._work(large, _compared, dns.zones.catalog, before, plan)
-                if dry_run:
-                    return await self._told(large, origin, before, plan, told, dry_run=True)
-                try:
-                    with _refusals():
-                        if ends_signing:
-                            await dns.keys.set_ds(origin, None)
-                        after = await _store(dns, origin, before, plan, over)
-                except Conflict:
-                    if match is not None or none_match is not None:
-                        message = "somebody else changed the zone at this moment; read it again"
-                        raise ApiError(412, "precondition_failed", message) from None
-                    continue
-                what = {"zone": text_of(origin), **(subject or {})}
-                large = large or _is_long(told)
-                states = await self._work(large, _states, before, after, told)
-                await self._audit.note(call.service, call.request_id, action, what, *states)
-                status = 200 if there or plan.zone is None else 201
-                return await self._told(
-                    large, origin, after, plan, told, dry_run=False, status=status
-                )
+                attempt = await self._plan(change, match, none_match)
+                before = attempt.before
+                if before is not None and attempt.plan.zone is before.zone and attempt.over is None:
+                    return _reply(attempt, before)
+                await self._check(attempt)
+                if change.dry_run:
+                    return await self._work(attempt.large, _reply, attempt, before)
+                with contextlib.suppress(Conflict):
+                    return await self._commit(call, attempt)
+                if match is not None or none_match is not None:
+                    message = "somebody else changed the zone at this moment; read it again"
+                    raise ApiError(412, "precondition_failed", message)
             raise ApiError(409, "conflict", _CONTENDED)
+
+    async def _plan(
+        self, change: ZoneChange, match: Tags | None, none_match: Tags | None
+    ) -> _Attempt:
+        """Plan a change against the newest version of its zone."""
+        dns = self._writable()
+        before = await self._newest(dns, change.origin, dry_run=change.dry_run)
+        over = _replaced(dns, change.origin, whole=change.whole)
+        _check_conditions(match, none_match, before, there=change.exists(before))
+        try:
+            plan = await self._work(change.large or _is_large(before, None), change.make, before)
+        except ApiError as error:
+            raise self.explained(error, change.origin) from None
+        large = change.large or _is_large(before, plan.zone)
+        return _Attempt(change=change, dns=dns, before=before, over=over, plan=plan, large=large)
+
+    async def _check(self, attempt: _Attempt) -> None:
+        """Refuse a plan that would break DNSSEC, and find the answers that it changes."""
+        dns, origin = attempt.dns, attempt.change.origin
+        await self._work(attempt.large, _check_signed, dns.zones.catalog, attempt)
+        attempt.ends_signing = attempt.plan.zone is None and dns.keys.signing(origin) is not None
+        if attempt.ends_signing and not attempt.change.force:
+            dns.hasten(origin)
+            with _refusals():
+                await dns.keys.check_end(origin, store=False)
+        attempt.effects = await self._work(attempt.large, _compared, dns.zones.catalog, attempt)
+        attempt.large = attempt.large or _is_long(attempt.effects)
+
+    async def _commit(self, call: Call, attempt: _Attempt) -> Reply:
+        """Store a checked plan and write the audit log. Raises Conflict."""
+        change = attempt.change
+        with _refusals():
+            after = await _store(attempt)
+        subject = {"zone": text_of(change.origin), **change.subject}
+        states = await self._work(attempt.large, _states, attempt.before, after, attempt.effects)
+        await self._audit.note(call.service, call.request_id, change.action, subject, *states)
+        status = 200 if after is None or change.exists(attempt.before) else 201
+        return await self._work(attempt.large, _reply, attempt, after, status)
 
     async def take_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
         """Change the keys of a zone, again after a conflict. Raises ApiError."""
@@ -200,23 +237,6 @@ class ZoneWrites:
         newer = is_newer(dns.store.durable.desired.records.get(head_key(origin)))
         remedy = "upgrade this gateway" if newer else "import it anew, or delete it"
         return error.saying(f"{error.message}: {fault}; {remedy}")
-
-    async def _told(
-        self,
-        large: bool,
-        origin: bytes,
-        now: Version | None,
-        plan: Plan,
-        told: Differences,
-        *,
-        dry_run: bool,
-        status: int = 200,
-    ) -> Reply:
-        """Create the response, in a thread if it is large."""
-        large = large or _is_long(told)
-        return await self._work(
-            large, _reply, origin, now, plan, told, dry_run=dry_run, status=status
-        )
 
     @contextlib.asynccontextmanager
     async def _turn(self, origin: bytes) -> AsyncIterator[None]:
@@ -290,9 +310,9 @@ def _refusals() -> Iterator[None]:
         raise not_stored(error) from None
 
 
-def _check_signed(catalog: Catalog, before: Version | None, plan: Plan) -> None:
+def _check_signed(catalog: Catalog, attempt: _Attempt) -> None:
     """Check that a plan leaves signed zones valid (8.11). Raises EditRefused, UnsafeStep."""
-    zone, changes = plan.zone, plan.changes
+    before, zone, changes = attempt.before, attempt.plan.zone, attempt.plan.changes
     if zone is None:
         return
     if before is None and catalog.zones.get(zone.origin) is None:
@@ -345,30 +365,27 @@ def _replaced(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skippe
     return found
 
 
-async def _store(
-    dns: Nameserver,
-    origin: bytes,
-    before: Version | None,
-    plan: Plan,
-    over: Stored | Skipped | None,
-) -> Version | None:
-    """Store a plan. `over` is the stored head if it is not that of `before`."""
-    store: ZoneStore | None = dns.store
+async def _store(attempt: _Attempt) -> Version | None:
+    """Store a plan, and return the new version of its zone."""
+    store, before, plan = attempt.dns.store, attempt.before, attempt.plan
     assert store is not None
+    if attempt.ends_signing:
+        await attempt.dns.keys.set_ds(attempt.change.origin, None)
     if plan.zone is None:
-        found = over or (None if before is None else before.head)
+        found = attempt.over or (None if before is None else before.head)
         assert found is not None, "what is deleted is there"
-        await store.delete(origin, found)
+        await store.delete(attempt.change.origin, found)
         return None
     touched: Collection[bytes] | None = None
     if plan.changes is not None:
         touched = {change.owner.lower() for change in plan.changes} | {plan.zone.origin}
-    head = await store.put(before, plan.zone, touched, over=over)
+    head = await store.put(before, plan.zone, touched, over=attempt.over)
     return Version(plan.zone, head, ())
 
 
-def _compared(catalog: Catalog, before: Version | None, plan: Plan) -> Differences:
+def _compared(catalog: Catalog, attempt: _Attempt) -> Differences:
     """Return the answers that a plan changes."""
+    before, plan = attempt.before, attempt.plan
     if before is None and plan.zone is None:
         # What answers it had, nobody can read.
         return Differences((), (), complete=False)
@@ -380,38 +397,27 @@ def _compared(catalog: Catalog, before: Version | None, plan: Plan) -> Differenc
     return compare(before.zone, plan.zone, changes, catalog)
 
 
-def _reply(
-    origin: bytes,
-    now: Version | None,
-    plan: Plan,
-    told: Differences,
-    *,
-    dry_run: bool,
-    status: int = 200,
-) -> Reply:
+def _reply(attempt: _Attempt, now: Version | None, status: int = 200) -> Reply:
     """Create the response. `now` is the zone in force after the change or the dry run."""
     etag = None if now is None else etag_of(now.head)
-    zone = plan.zone
+    zone, told = attempt.plan.zone, attempt.effects
     own, others = differences_json(told.own), differences_json(told.others)
     body = {
-        "zone": text_of(origin),
+        "zone": text_of(attempt.change.origin),
         "serial": None if zone is None else zone.serial,
         "records": 0 if zone is None else zone.records,
         "etag": etag,
-        "dry_run": dry_run,
+        "dry_run": attempt.change.dry_run,
         "changed": told is not _NOTHING,
         "own": own,
         "others": others,
         "complete": told.complete and (len(own), len(others)) == (len(told.own), len(told.others)),
         "advice": [
             {"advice": one.advice.value, "name": text_of(one.name), "message": one.message}
-            for one in plan.advice
+            for one in attempt.plan.advice
         ],
     }
     return Reply(body, status, etag)
-
-
-_NOTHING: Final = Differences((), (), complete=True)
 
 
 def _states(
@@ -437,7 +443,7 @@ def _states(
     return old, new
 
 
-def _check(
+def _check_conditions(
     match: Tags | None, none_match: Tags | None, now: Version | None, *, there: bool
 ) -> None:
     etag = None if now is None else etag_of(now.head)

@@ -41,7 +41,7 @@ from smartgw.features.dns.api.models import (
     zone_json,
     zone_of_file,
 )
-from smartgw.features.dns.api.writes import LARGE, Plan, ZoneWrites, edited
+from smartgw.features.dns.api.writes import LARGE, Plan, ZoneChange, ZoneWrites, edited
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
@@ -315,9 +315,8 @@ class ZonesApi:
             serial = before.zone.serial
             return edited(before, apex(origin, servers, contact, wanted.ttl, times, serial))
 
-        return await self._writes.change(
-            call, origin, make, action="zone.put", dry_run=is_dry(call)
-        )
+        change = ZoneChange(origin, make, action="zone.put", dry_run=is_dry(call))
+        return await self._writes.change(call, change)
 
     async def _change(self, call: Call) -> Reply:
         origin = origin_of(call)
@@ -348,8 +347,7 @@ class ZonesApi:
                 raise unknown_zone(origin)
             return Plan(None, None)
 
-        return await self._writes.change(
-            call,
+        change = ZoneChange(
             origin,
             make,
             action="zone.delete",
@@ -357,6 +355,7 @@ class ZonesApi:
             whole=True,
             force=force,
         )
+        return await self._writes.change(call, change)
 
     # ---- rrsets ----
 
@@ -443,8 +442,7 @@ class ZonesApi:
                 raise unknown_rrset(single.owner, single.rdtype)
             return edited(before, changes)
 
-        return await self._writes.change(
-            call,
+        change = ZoneChange(
             origin,
             make,
             action=action,
@@ -453,6 +451,7 @@ class ZonesApi:
             exists=there,
             large=sum(len(change.owner) for change in changes) > _LARGE_WRITE,
         )
+        return await self._writes.change(call, change)
 
     # ---- whole files ----
 
@@ -494,8 +493,7 @@ class ZonesApi:
                 zone = following(before.zone, zone)
             return Plan(zone, changes=None, advice=advice)
 
-        return await self._writes.change(
-            call,
+        change = ZoneChange(
             origin,
             make,
             action="zone.import",
@@ -504,6 +502,7 @@ class ZonesApi:
             large=len(text) > _LARGE_FILE or "$generate" in text.lower(),
             whole=True,
         )
+        return await self._writes.change(call, change)
 
     # ---- apps ----
 
@@ -567,14 +566,14 @@ class ZonesApi:
                 made += records(servers[0])
             return Plan(build(base, made + wildcard), None)
 
-        reply = await self._writes.change(
-            call,
+        change = ZoneChange(
             origin,
             make,
             action="zone.wildcard",
             dry_run=is_dry(call),
             subject={"base_domain": text_of(base)},
         )
+        reply = await self._writes.change(call, change)
         return reply.body
 
     # ---- what is there ----
