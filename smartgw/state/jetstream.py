@@ -171,19 +171,8 @@ def create_question(
     return f"$JS.API.STREAM.CREATE.{stream(bucket)}", _json(config)
 
 
-def update_question(bucket: str, info: Mapping[str, Any], **changes: object) -> tuple[str, bytes]:
-    """Return the request that changes a bucket's configuration. `info` has its properties."""
-    config = {**info["config"], **changes}
-    return f"$JS.API.STREAM.UPDATE.{stream(bucket)}", _json(config)
-
-
-def direct_question(bucket: str, key: str) -> str:
-    """Return the subject that requests the last value of a key. A missing key has no payload."""
-    return f"$JS.API.DIRECT.GET.{stream(bucket)}.{subject(bucket, key)}"
-
-
 def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | None:
-    """Parse the response to `direct_question`. Return None if the key has no value.
+    """Parse the response to a direct get. Return None if the key has no value.
 
     Raises:
         JetStreamError: The response is an error.
@@ -205,7 +194,7 @@ def _write_time(headers: bytes, stored_at: float) -> float:
 
 
 def bucket_of(members: Mapping[str, Any]) -> Bucket:
-    """Parse the response to either request. Raises JetStreamError if it is invalid."""
+    """Parse the description of a stream. Raises JetStreamError if it is invalid."""
     try:
         config, state = members["config"], members["state"]
         return Bucket(
@@ -218,14 +207,6 @@ def bucket_of(members: Mapping[str, Any]) -> Bucket:
         )
     except (KeyError, TypeError, ValueError):
         raise JetStreamError(0, "not the description of a bucket") from None
-
-
-def sent_at(members: Mapping[str, Any]) -> float | None:
-    """Return the server's time in a response as Unix seconds, or None if it has none."""
-    try:
-        return datetime.fromisoformat(members["ts"]).timestamp()
-    except (KeyError, TypeError, ValueError):
-        return None
 
 
 def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
@@ -379,7 +360,12 @@ def put_headers(
 ) -> bytes:
     """Return headers with these fields, which allow a write only at these last revisions."""
     merged = {name: value for some in fields for name, value in some.items()}
-    return _headers(merged | _expected(of_key, of_bucket))
+    if of_key is not None:
+        merged["Nats-Expected-Last-Subject-Sequence"] = str(of_key)
+    if of_bucket is not None:
+        merged["Nats-Expected-Last-Sequence"] = str(of_bucket)
+    lines = "".join(f"{name}: {value}\r\n" for name, value in merged.items())
+    return f"NATS/1.0\r\n{lines}\r\n".encode()
 
 
 def delete_headers(bucket: Bucket, *fields: Mapping[str, str], of_key: int) -> bytes:
@@ -413,20 +399,6 @@ def batch_fields(batch: str, place: int, size: int) -> dict[str, str]:
         return {}
     fields = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(place)}
     return fields | {"Nats-Batch-Commit": "1"} if place == size else fields
-
-
-def _expected(of_key: int | None, of_bucket: int | None) -> dict[str, str]:
-    fields = {}
-    if of_key is not None:
-        fields["Nats-Expected-Last-Subject-Sequence"] = str(of_key)
-    if of_bucket is not None:
-        fields["Nats-Expected-Last-Sequence"] = str(of_bucket)
-    return fields
-
-
-def _headers(fields: Mapping[str, str]) -> bytes:
-    lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-    return f"NATS/1.0\r\n{lines}\r\n".encode()
 
 
 def _json(question: Mapping[str, Any]) -> bytes:

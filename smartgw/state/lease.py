@@ -12,6 +12,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.requests import BusRequests
 from smartgw_hosts.bus.client import BusAway
 
@@ -24,10 +25,9 @@ class LeaderLease:
     """The lease as the gateway `holder` sees it. `bucket` is that of the shared state."""
 
     def __init__(self, requests: BusRequests, bucket: str, replicas: int, holder: str) -> None:
-        self._requests = requests
         self._replicas = replicas
         self._holder = holder.encode()
-        self._bucket = BucketKind.LEASES.bucket(bucket)
+        self._kv = KeyValue(requests, BucketKind.LEASES.bucket(bucket), BucketKind.LEASES)
         self._there = False
         self._revision = 0
         self._asked_at = float("-inf")
@@ -48,24 +48,16 @@ class LeaderLease:
                     self._asked_at = now
                 except (BusAway, JetStreamError) as error:
                     self._there = False
-                    why = f"rollouts need the bucket {self._bucket}, and the right to write it"
+                    why = f"rollouts need the bucket {self._kv.name}, and the right to write it"
                     raise StateUnavailable(f"{why}: {error}") from None
         return self.held
 
     async def _write(self) -> int:
         """Return the revision of the lease, or 0 if another gateway has it."""
         if not self._there:
-            question = jetstream.create_question(self._bucket, self._replicas, BucketKind.LEASES)
-            await self._ask(*question)
+            await self._kv.create(self._replicas)
             self._there = True
         headers = jetstream.put_headers(of_key=self._revision if self.held else 0)
-        return await self._ask(jetstream.subject(self._bucket, "rollouts"), self._holder, headers)
-
-    async def _ask(self, subject: str, payload: bytes, headers: bytes = b"") -> int:
-        delivery = await self._requests.ask(subject, payload, headers=headers)
-        try:
-            return int(jetstream.answer(delivery.payload).get("seq", 0))
-        except JetStreamError as error:
-            if error.code == jetstream.IN_USE or error.code in jetstream.WRONG_SEQUENCE:
-                return 0
-            raise
+        return await self._kv.put(
+            "rollouts", self._holder, headers, tolerate=jetstream.WRONG_SEQUENCE
+        )

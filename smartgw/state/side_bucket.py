@@ -19,6 +19,7 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.jetstream import JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.side_bucket_file import KeptRecords, is_damage
 from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
@@ -65,6 +66,7 @@ class RecordBucket:
         self._tasks: list[asyncio.Task[None]] = []
         self._sweep: FullSync | None = None
         self._requests = BusRequests(bus, f"{inbox}.r")
+        self._kv = KeyValue(self._requests, name, timeout=PATIENCE)
         self._follower = BucketFollower(
             bus,
             self._requests,
@@ -134,10 +136,7 @@ class RecordBucket:
         if value is None:
             headers = jetstream.delete_headers(bucket, of_key=expect)
         try:
-            delivery = await self._requests.ask(
-                f"{bucket.writes}{key}", value or b"", headers=headers, timeout=PATIENCE
-            )
-            revision = jetstream.answer(delivery.payload).get("seq")
+            return await self._kv.put(key, value or b"", headers, prefix=bucket.writes)
         except AnswerLost as lost:
             return await self._stored(key, value, expect, str(lost))
         except BusAway as error:
@@ -149,10 +148,8 @@ class RecordBucket:
                     # The last write that we know of deleted it.
                     return await self.write(key, value, last)
                 raise Conflict(last) from None
-            raise StateUnavailable(str(refused)) from None
-        if type(revision) is not int:
-            raise StateUnavailable("an answer without a revision", sent=True)
-        return revision
+            # A malformed response does not say whether the write was stored.
+            raise StateUnavailable(str(refused), sent=not refused.code) from None
 
     async def _stored(self, key: str, value: bytes | None, expect: int, why: str) -> int:
         """Return the revision of a write whose response was lost, once the bucket shows it."""

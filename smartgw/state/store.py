@@ -48,6 +48,7 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.kinds import Record, encode, key_of, kind_of, subject_of
 from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
 from smartgw.state.requests import AnswerLost, BusRequests
@@ -120,6 +121,7 @@ class Store:
         self._name = bucket
         self._replicas = replicas
         self.requests = BusRequests(bus, f"{inbox}.r")
+        self._kv = KeyValue(self.requests, bucket, timeout=ANSWER_TIMEOUT)
         self._read = asyncio.Event()
         self._on_loaded = on_loaded
         self._view = StateCache(on_change, self._loaded, lambda: self._follower.behind)
@@ -204,7 +206,7 @@ class Store:
     @property
     def bus_time(self) -> float | None:
         """See `durable.DurableState`."""
-        offset = self._follower.clock_offset
+        offset = self._follower.kv.clock_offset
         return None if offset is None else time.monotonic() + offset
 
     @property
@@ -270,8 +272,7 @@ class Store:
         subject, question = jetstream.past_question(self._name, revision, key)
         try:
             async with self._sending:
-                delivery = await self.requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
-            return jetstream.past_of(self._name, jetstream.answer(delivery.payload))
+                return jetstream.past_of(self._name, await self._kv.call(subject, question))
         except (BusAway, JetStreamError) as error:
             if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:
                 return None
@@ -538,26 +539,20 @@ class Store:
         try:
             async with self._sending:
                 way.sent = True
-                delivery = await self.requests.ask(
-                    f"{bucket.writes}{key}", value, headers=headers, timeout=ANSWER_TIMEOUT
-                )
+                revision = await self._kv.put(key, value, headers, prefix=bucket.writes)
         except AnswerLost as lost:
             # Stored or not: that may show yet.
-            revision = await self._shown(key, change, 0 if before is None else before.revision)
-            if revision is None:
+            shown = await self._shown(key, change, 0 if before is None else before.revision)
+            if shown is None:
                 raise StateUnavailable(str(lost), sent=True) from None
-            return revision
+            return shown
         except BusAway:
             way.sent = False
             raise
-        try:
-            revision = jetstream.answer(delivery.payload).get("seq")
         except JetStreamError as refused:
             # What is no answer of JetStream says nothing of what became of it.
             way.sent = not refused.code
             raise
-        if type(revision) is not int:
-            raise JetStreamError(0, "an answer without a revision")
         self._counters["writes"] += 1
         await self._view.in_force(revision, ANSWER_TIMEOUT)
         return revision
@@ -577,7 +572,7 @@ class Store:
     async def _look(self) -> bool:
         """Wait until all earlier writes are known. Return True."""
         if not self.fault:
-            await self._follower.reach(await self._follower.last())
+            await self._follower.reach((await self._follower.kv.info()).revision)
         return True
 
     async def _catch_up(self, refused: JetStreamError) -> int:

@@ -5,7 +5,6 @@ replaced, and every `reconcile` seconds. The writes of a batch are passed on tog
 """
 
 import asyncio
-import json
 import logging
 import random
 import secrets
@@ -19,6 +18,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.requests import AnswerLost, BusRequests, Nobody
 from smartgw_hosts.bus.client import Bus, BusAway
@@ -171,7 +171,7 @@ class BucketFollower:
         needs_restore: the fault is that the bucket is missing, empty or partly restored.
         lost_at: monotonic time since which it is not followed, or None.
         bucket: the last information from JetStream.
-        clock_offset: Unix time at the bus minus monotonic time here, or None.
+        kv: the client that sends its requests.
         on_absent: called if the bus has no JetStream and never had.
         raw: read the bucket even while it is being restored.
     """
@@ -196,7 +196,7 @@ class BucketFollower:
         self._saw_restore = False
         self.needs_restore = False
         self._bus = bus
-        self._requests = requests
+        self.kv = KeyValue(requests, bucket, kind, timeout=ANSWER_TIMEOUT)
         self._taker = taker
         self._name = bucket
         self._replicas = replicas
@@ -211,7 +211,6 @@ class BucketFollower:
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
-        self.clock_offset: float | None = None
         self.counters: dict[str, int] = dict.fromkeys(("sessions", "sweeps", "gaps"), 0)
         bus.follow(f"{self._inbox}.*", self._delivered, 2 * FIRST_WINDOW)
 
@@ -254,21 +253,18 @@ class BucketFollower:
                 raise Lost(self.fault or "not followed")
             await self._further(tail, revision)
 
-    async def last(self) -> int:
-        """Return the revision of the last write. Raises BusAway, JetStreamError."""
-        return (await self._info()).revision
-
     async def allow_batches(self) -> bool:
         """Update a bucket that takes no batches. Return whether it does now.
 
         Raises BusAway, JetStreamError.
         """
         if self.bucket is not None and not self.bucket.atomic:
-            members = await self._ask(jetstream.bucket_question(self._name))
-            if not jetstream.bucket_of(members).atomic:
-                request = jetstream.update_question(self._name, members, allow_atomic=True)
-                members = await self._ask(*request)
-            self.bucket = replace(self.bucket, atomic=jetstream.bucket_of(members).atomic)
+            description = await self.kv.call(jetstream.bucket_question(self._name))
+            atomic = (
+                jetstream.bucket_of(description).atomic
+                or (await self.kv.update(description, allow_atomic=True)).atomic
+            )
+            self.bucket = replace(self.bucket, atomic=atomic)
         return self.bucket is not None and self.bucket.atomic
 
     # ---- one session after the other ----
@@ -330,20 +326,20 @@ class BucketFollower:
         """
         while revision + BACKLOG < known:
             await asyncio.sleep(RESTORED)
-            before, revision = revision, await self.last()
+            before, revision = revision, (await self.kv.info()).revision
             if revision <= before + BACKLOG:  # these few are the writes of other gateways
                 return
 
     async def _find(self) -> Bucket:
         """Return the bucket. Create it only if no earlier one is known."""
-        try:
-            bucket = await self._info()
-        except JetStreamError as refused:
-            if refused.code != jetstream.NOT_FOUND:
-                raise
+        bucket = await self.kv.find()
+        if bucket is None:
             if self._taker.holds:
-                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}") from None
-            bucket = await self._create()
+                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}")
+            if bucket := await self.kv.create(self._replicas):
+                _log.info("state: made the bucket %s, replicas: %d", self._name, self._replicas)
+            # Another gateway, or its operator, may have been first.
+            bucket = bucket or await self.kv.info()
         replaced = bucket.identity != self._taker.known[0]
         if self._taker.holds and (bucket.revision == 0 or (replaced and await self._is_empty())):
             raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE}")
@@ -356,20 +352,8 @@ class BucketFollower:
         That must not make the other gateways drop their copies.
         """
         presence = jetstream.subject(self._name, f"{self._kind.presence}.>")
-        request = json.dumps({"subjects_filter": presence}).encode()
-        state = (await self._ask(jetstream.bucket_question(self._name), request)).get("state", {})
+        state = (await self.kv.describe(subjects_filter=presence)).get("state", {})
         return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
-
-    async def _create(self) -> Bucket:
-        try:
-            question = jetstream.create_question(self._name, self._replicas, self._kind)
-            members = await self._ask(*question)
-        except JetStreamError as refused:
-            if refused.code != jetstream.IN_USE:
-                raise
-            return await self._info()  # another gateway, or its operator, was first
-        _log.info("state: made the bucket %s, replicas: %d", self._name, self._replicas)
-        return jetstream.bucket_of(members)
 
     async def _read_all(self, *, replace: bool) -> None:
         """Read the whole bucket, then continue with each write on the same consumer.
@@ -377,7 +361,7 @@ class BucketFollower:
         The asked NATS server may be ahead of the one that delivers. The consumer delivers the
         missing writes later.
         """
-        bucket = await self._info()
+        bucket = await self.kv.info()
         if self.bucket is None or bucket.identity != self.bucket.identity:
             raise Lost("the bucket was made anew")
         self.bucket = bucket
@@ -410,7 +394,7 @@ class BucketFollower:
         while reader.pending:
             await self._further(reader, reader.seen)
         # What was overwritten meanwhile follows as a single write.
-        revision = (await self._info()).revision
+        revision = (await self.kv.info()).revision
         while reader.seen < max(revision, self.seen):
             await self._further(reader, max(revision, self.seen))
 
@@ -430,7 +414,7 @@ class BucketFollower:
                 reader.passed(revision)
 
     async def _exhausted(self, reader: BucketConsumer) -> bool:
-        info = await self._ask(jetstream.consumer_info(self._name, reader.name))
+        info = await self.kv.call(jetstream.consumer_info(self._name, reader.name))
         delivered = info.get("delivered")
         count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
         return info.get("num_pending") == 0 and count == reader.count
@@ -489,7 +473,7 @@ class BucketFollower:
         reader = BucketConsumer(
             self._bus, bucket=self._name, name=name, inbox=self._inbox, seen=after or 0
         )
-        created = await self._ask(*jetstream.consumer_question(self._name, name, start))
+        created = await self.kv.call(*jetstream.consumer_question(self._name, name, start))
         pending = created.get("num_pending")
         reader.pending = pending if type(pending) is int else 0
         reader.heard_at = time.monotonic()
@@ -554,16 +538,6 @@ class BucketFollower:
             if reader is not None and reader.name == name:
                 return reader
         return None
-
-    async def _info(self) -> Bucket:
-        return jetstream.bucket_of(await self._ask(jetstream.bucket_question(self._name)))
-
-    async def _ask(self, subject: str, question: bytes = b"") -> dict[str, Any]:
-        delivery = await self._requests.ask(subject, question, timeout=ANSWER_TIMEOUT)
-        members = jetstream.answer(delivery.payload)
-        if (sent := jetstream.sent_at(members)) is not None:
-            self.clock_offset = sent - time.monotonic()
-        return members
 
     def _soon(self) -> float:
         return min(SOON, self._reconcile) * random.random()

@@ -2,11 +2,10 @@
 
 import asyncio
 import contextlib
-import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from smartgw.base.settings.load import Settings
 from smartgw.features.backup.archive import BackupError, BucketSnapshot
@@ -15,6 +14,7 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.bus import make_bus
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.requests import BusRequests, Nobody
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.bus.client import BusAway
@@ -73,6 +73,12 @@ class BucketClient:
         self.bus = make_bus(settings, "backup", lambda: None, self._on_connection)
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
         self._requests = BusRequests(self.bus, f"{inbox}.r")
+        self._buckets = {
+            kind: KeyValue(
+                self._requests, self.name(kind), kind, timeout=TIMEOUT, guard=self._explained
+            )
+            for kind in BucketKind
+        }
         # Subscriptions must exist before the connection starts. Gateways may not create consumers
         # on the usage bucket, which is read key by key instead.
         self._readers: dict[BucketKind, tuple[BucketFollower, _Collector]] = {}
@@ -103,14 +109,12 @@ class BucketClient:
 
     async def info(self, kind: BucketKind) -> Bucket | None:
         """Return the properties of a bucket, or None if it does not exist."""
-        response = await self._info(kind)
-        return None if response is None else jetstream.bucket_of(response)
+        return await self._buckets[kind].find()
 
     async def create(self, kind: BucketKind, replicas: int, *, after_revision: int) -> None:
         """Create a bucket unless it exists. Its revisions continue from `after_revision`."""
-        request = jetstream.create_question(self.name(kind), replicas, kind, after_revision)
         try:
-            await self._call(*request, tolerate=jetstream.IN_USE)
+            await self._buckets[kind].create(replicas, after_revision=after_revision)
         except BackupError as error:
             raise BackupError(
                 f"cannot create the bucket {self.name(kind)} with {replicas} replicas: {error}. "
@@ -119,11 +123,10 @@ class BucketClient:
 
     async def set_replicas(self, kind: BucketKind, replicas: int) -> None:
         """Change the number of NATS servers that store a bucket, if the bucket exists."""
-        if (response := await self._info(kind)) is None:
+        if not (description := await self._buckets[kind].describe()):
             return
-        request = jetstream.update_question(self.name(kind), response, num_replicas=replicas)
         try:
-            await self._call(*request)
+            await self._buckets[kind].update(description, num_replicas=replicas)
         except BackupError as error:
             raise BackupError(
                 f"cannot give the bucket {self.name(kind)} {replicas} replicas: {error}. "
@@ -132,9 +135,7 @@ class BucketClient:
 
     async def put(self, kind: BucketKind, key: str, value: bytes, headers: bytes) -> int:
         """Write a record and return its revision, or 0 if a condition in `headers` failed."""
-        subject = jetstream.subject(self.name(kind), key)
-        response = await self._call(subject, value, headers, tolerate=jetstream.WRONG_SEQUENCE)
-        return 0 if response is None else int(response["seq"])
+        return await self._buckets[kind].put(key, value, headers, tolerate=jetstream.WRONG_SEQUENCE)
 
     async def read(self, kind: BucketKind) -> BucketSnapshot | None:
         """Return all records of a bucket, or None if it does not exist.
@@ -147,7 +148,9 @@ class BucketClient:
         if kind in self._readers:
             snapshot = await self._read_stream(kind)
         else:
-            entries = await for_each(lambda key: self._get(kind, key), await self._keys(kind))
+            if (keys := await self._buckets[kind].keys()) is None:
+                raise BackupError(f"the bucket {self.name(kind)} was deleted while it was read")
+            entries = await for_each(self._buckets[kind].get, keys)
             records = {entry.key: entry for entry in entries if entry is not None}
             snapshot = BucketSnapshot(records, bucket.revision)
         return replace(snapshot, replicas=bucket.replicas)
@@ -170,49 +173,6 @@ class BucketClient:
             raise BackupError(f"cannot read the bucket {self.name(kind)}: {reason}") from None
         finally:
             await follower.stop()
-
-    async def _keys(self, kind: BucketKind) -> list[str]:
-        prefix = jetstream.subject(self.name(kind), "")
-        keys: list[str] = []
-        while True:
-            page = await self._info(kind, subjects_filter=f"{prefix}>", offset=len(keys))
-            if page is None:
-                raise BackupError(f"the bucket {self.name(kind)} was deleted while it was read")
-            subjects = page["state"].get("subjects") or ()
-            keys += (subject.removeprefix(prefix) for subject in subjects)
-            if not subjects or len(keys) >= page.get("total", 0):
-                return keys
-
-    async def _get(self, kind: BucketKind, key: str) -> KeyValueEntry | None:
-        subject = jetstream.direct_question(self.name(kind), key)
-        with self._explained(subject):
-            delivery = await self._requests.ask(subject, timeout=TIMEOUT)
-            return jetstream.direct_entry(key, delivery.payload, delivery.headers)
-
-    async def _info(self, kind: BucketKind, **options: object) -> dict[str, Any] | None:
-        return await self._call(
-            jetstream.bucket_question(self.name(kind)),
-            json.dumps(options).encode(),
-            tolerate=jetstream.NOT_FOUND,
-        )
-
-    async def _call(
-        self,
-        subject: str,
-        payload: bytes,
-        headers: bytes = b"",
-        *,
-        tolerate: int | frozenset[int] = frozenset(),
-    ) -> dict[str, Any] | None:
-        """Send a JetStream request. Return None if it fails with an error code in `tolerate`."""
-        with self._explained(subject):
-            delivery = await self._requests.ask(subject, payload, headers=headers, timeout=TIMEOUT)
-            try:
-                return jetstream.answer(delivery.payload)
-            except JetStreamError as error:
-                if error.code in ({tolerate} if isinstance(tolerate, int) else tolerate):
-                    return None
-                raise
 
     @contextlib.contextmanager
     def _explained(self, subject: str) -> Iterator[None]:

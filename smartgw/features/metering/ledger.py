@@ -6,7 +6,6 @@ number. So nothing is ever merged there, and a restart loses nothing.
 
 import asyncio
 import contextlib
-import json
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +18,9 @@ from smartgw.base.telemetry.traffic_counts import CallKey
 from smartgw.features.metering.usage import UsageBook, UsageKey, UsageSums, read_document
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
+from smartgw.state.desired import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.keyvalue import KeyValue
 from smartgw.state.requests import BusRequests
 from smartgw.state.watcher import bucket_lost
 from smartgw_hosts.bus.client import Bus, BusAway
@@ -52,7 +53,11 @@ class UsageLedger:
         self._replicas: int = settings.state.replicas
         self._own = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
-        self._requests = None if bus is None else BusRequests(bus, inbox)
+        self._kv = (
+            None
+            if bus is None
+            else KeyValue(BusRequests(bus, inbox), self._bucket, BucketKind.USAGE)
+        )
         self._there = False
         self._seen: Bucket | None = None
         self._lost = False
@@ -99,12 +104,14 @@ class UsageLedger:
         held = self._book.rows(day)
         total = {row: replace(sums) for row, sums in held.items() if wanted(row)}
         in_memory = bool(held)
-        if self._requests is not None:
+        if self._kv is not None:
             own = f"{day}.{self._own}."
-            # What is still in memory is newer there.
-            keys = [key for key in await self._keys(day) if not (in_memory and key.startswith(own))]
-            for document in await asyncio.gather(*map(self._get, keys)):
-                for row, numbers in read_document(document) if document else ():
+            async with self._asking:
+                keys = await self._kv.keys(f"{day}.>") or []
+            # This process's own records are older than what it still has in memory.
+            keys = [key for key in keys if not (in_memory and key.startswith(own))]
+            for entry in await asyncio.gather(*(self._get(self._kv, key) for key in keys)):
+                for row, numbers in read_document(entry.value) if entry and entry.value else ():
                     if wanted(row):
                         total.setdefault(row, UsageSums()).add(numbers)
                 await asyncio.sleep(0)
@@ -130,40 +137,39 @@ class UsageLedger:
         The mark is in the bucket, so all gateways report the loss, even after a restart, until
         `smartgw restore` removes the mark.
         """
-        if self._requests is None:
+        if self._kv is None:
             return
         seen = self._seen
-        info = await self._ask(jetstream.bucket_question(self._bucket), b"")
-        if not info:
+        bucket = await self._kv.find()
+        if bucket is None:
             if seen is None:
                 return
             self._replicas = max(self._replicas, seen.replicas)
-            await self._create()
-            info = await self._ask(jetstream.bucket_question(self._bucket), b"")
-        bucket = jetstream.bucket_of(info)
+            bucket = await self._kv.create(self._replicas) or await self._kv.info()
         if seen is not None and bucket.identity != seen.identity:
             if bucket.revision < seen.revision:
                 # This has no effect after a restore, which leaves a deletion under the key.
-                subject = jetstream.subject(self._bucket, LOST_KEY)
-                await self._requests.ask(subject, b"{}", headers=jetstream.put_headers(of_key=0))
+                headers = jetstream.put_headers(of_key=0)
+                with contextlib.suppress(JetStreamError):
+                    await self._kv.put(LOST_KEY, b"{}", headers)
             if self._book.rows(day := today().isoformat()):
                 self._book.changed.add(day)
         self._seen = bucket
-        self._lost = bool(await self._get(LOST_KEY))
+        self._lost = await self._kv.get(LOST_KEY) is not None
 
     async def _write(self) -> None:
         """Write the days that have changed. What fails is written the next time."""
-        if self._requests is None:
+        if self._kv is None:
             return
         for day in sorted(self._book.changed):
             self._book.changed.discard(day)
             written = False
             try:
                 if not self._there:
-                    await self._create()
+                    await self._kv.create(self._replicas)
+                    self._there = True
                 for number, document in enumerate(self._book.documents(day)):
-                    subject = jetstream.subject(self._bucket, f"{day}.{self._own}.{number}")
-                    jetstream.answer((await self._requests.ask(subject, document)).payload)
+                    await self._kv.put(f"{day}.{self._own}.{number}", document)
                 if self._seen is None or not self._seen.revision:
                     await self._check_for_loss()  # from now on there is something to lose
                 written = True
@@ -175,37 +181,9 @@ class UsageLedger:
                 if not written:  # also when `stop` cancels it, which writes the rest itself
                     self._book.changed.add(day)
 
-    async def _create(self) -> None:
-        await self._ask(*jetstream.create_question(self._bucket, self._replicas, BucketKind.USAGE))
-        self._there = True
-
-    async def _keys(self, day: str) -> list[str]:
-        """Return the keys of a day."""
-        name = jetstream.subject(self._bucket, "")
-        question = json.dumps({"subjects_filter": f"{name}{day}.>"}).encode()
-        told = await self._ask(jetstream.bucket_question(self._bucket), question)
-        state = told.get("state")
-        subjects = state.get("subjects") if isinstance(state, dict) else None
-        return [subject.removeprefix(name) for subject in subjects or ()]
-
-    async def _get(self, key: str) -> bytes:
-        """Return the document of a key, empty if it has expired."""
-        assert self._requests is not None
+    async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
         async with self._asking:
-            subject = jetstream.direct_question(self._bucket, key)
-            return (await self._requests.ask(subject)).payload
-
-    async def _ask(self, subject: str, payload: bytes) -> dict[str, object]:
-        """Ask JetStream. A bucket that is there, or not yet, is no error."""
-        assert self._requests is not None
-        async with self._asking:
-            delivery = await self._requests.ask(subject, payload)
-        try:
-            return jetstream.answer(delivery.payload)
-        except JetStreamError as error:
-            if error.code in (jetstream.IN_USE, jetstream.NOT_FOUND):
-                return {}
-            raise
+            return await kv.get(key)
 
 
 def today() -> date:

@@ -292,7 +292,8 @@ async def test_whether_it_may_be_stored_is_told(
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     monkeypatch.setattr("smartgw.state.store.LONGEST", 0.2 if way == "no time" else 8.0)
-    monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", 0.1 if way == "no answer" else 2.0)
+    gateway.store._kv.timeout = 0.1 if way == "no answer" else 2.0
+    monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", gateway.store._kv.timeout)
     answers = {"no JSON": b"?", "refused": b'{"error": {"err_code": 10077, "description": "full"}}'}
 
     async def answer(subject: str, *_: object, **__: object) -> Delivery:

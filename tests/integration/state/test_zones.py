@@ -214,6 +214,7 @@ async def test_writes_without_the_bus_are_refused_and_what_is_in_force_stays(
     one, _ = pair
     await one.writer.put(None, large_zone("www A 192.0.2.1\n"))
     monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", 0.2)
+    one.store._kv.timeout = 0.2
     bus.kill()
     with pytest.raises(StateUnavailable):
         await one.change(address(1))

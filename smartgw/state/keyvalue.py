@@ -1,0 +1,141 @@
+"""A client for one JetStream key-value bucket.
+
+The key-value API of nats-py is not used, because it has no atomic batches.
+"""
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
+from typing import Any
+
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.desired import KeyValueEntry
+from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.requests import BusRequests
+
+
+class KeyValue:
+    """Sends the requests for the bucket `name`. All methods raise BusAway and JetStreamError.
+
+    Args:
+        kind: Determines the bucket's retention if it has to be created.
+        timeout: Seconds to wait for each response.
+        guard: Returns a context manager for a request's subject, which may translate its errors.
+
+    Attributes:
+        clock_offset: The server's Unix time minus the local monotonic time, or None if unknown.
+    """
+
+    def __init__(
+        self,
+        requests: BusRequests,
+        name: str,
+        kind: BucketKind = BucketKind.STATE,
+        *,
+        timeout: float = 2.0,
+        guard: Callable[[str], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+    ) -> None:
+        self.name = name
+        self.clock_offset: float | None = None
+        self._requests = requests
+        self._kind = kind
+        self.timeout = timeout
+        self._guard = guard
+
+    async def info(self) -> Bucket:
+        """Return the properties of the bucket, which must exist."""
+        return jetstream.bucket_of(await self.call(jetstream.bucket_question(self.name)))
+
+    async def find(self) -> Bucket | None:
+        """Return the properties of the bucket, or None if it does not exist."""
+        response = await self.describe()
+        return jetstream.bucket_of(response) if response else None
+
+    async def describe(self, **options: object) -> dict[str, Any]:
+        """Return the stream information, which is empty if the bucket does not exist."""
+        request = json.dumps(options).encode() if options else b""
+        subject = jetstream.bucket_question(self.name)
+        return await self.call(subject, request, tolerate={jetstream.NOT_FOUND})
+
+    async def create(self, replicas: int, *, after_revision: int = 0) -> Bucket | None:
+        """Create the bucket. Return None if it already exists with another configuration.
+
+        The first write gets the revision `after_revision` + 1.
+        """
+        request = jetstream.create_question(self.name, replicas, self._kind, after_revision)
+        response = await self.call(*request, tolerate={jetstream.IN_USE})
+        return jetstream.bucket_of(response) if response else None
+
+    async def update(self, description: Mapping[str, Any], **changes: object) -> Bucket:
+        """Change the stream's configuration. `description` is the result of `describe`."""
+        config = json.dumps(description["config"] | changes, separators=(",", ":"))
+        subject = f"$JS.API.STREAM.UPDATE.{jetstream.stream(self.name)}"
+        return jetstream.bucket_of(await self.call(subject, config.encode()))
+
+    async def keys(self, pattern: str = ">") -> list[str] | None:
+        """Return the keys that match a subject pattern, or None if the bucket does not exist."""
+        prefix = jetstream.subject(self.name, "")
+        keys: list[str] = []
+        while page := await self.describe(subjects_filter=prefix + pattern, offset=len(keys)):
+            subjects = page.get("state", {}).get("subjects") or ()
+            keys += (subject.removeprefix(prefix) for subject in subjects)
+            if not subjects or len(keys) >= page.get("total", 0):
+                return keys
+        return None
+
+    async def get(self, key: str) -> KeyValueEntry | None:
+        """Return the current entry of a key, or None if the key has no value."""
+        stream = jetstream.stream(self.name)
+        subject = f"$JS.API.DIRECT.GET.{stream}.{jetstream.subject(self.name, key)}"
+        with self._guard(subject):
+            delivery = await self._requests.ask(subject, timeout=self.timeout)
+            return jetstream.direct_entry(key, delivery.payload, delivery.headers)
+
+    async def put(
+        self,
+        key: str,
+        value: bytes,
+        headers: bytes = b"",
+        *,
+        prefix: str = "",
+        tolerate: Collection[int] = (),
+    ) -> int:
+        """Write a value and return its revision, or 0 after an error code in `tolerate`.
+
+        Args:
+            headers: From `jetstream.put_headers` or `jetstream.delete_headers`.
+            prefix: `Bucket.writes`, if the bucket may be a mirror.
+        """
+        subject = prefix + key if prefix else jetstream.subject(self.name, key)
+        response = await self.call(subject, value, headers, tolerate=tolerate)
+        revision = response.get("seq") if response or not tolerate else 0
+        if type(revision) is not int:
+            raise JetStreamError(0, "an answer without a revision")
+        return revision
+
+    async def call(
+        self,
+        subject: str,
+        payload: bytes = b"",
+        headers: bytes = b"",
+        *,
+        tolerate: Collection[int] = (),
+    ) -> dict[str, Any]:
+        """Send a request. Return the response, which is empty for an error code in `tolerate`."""
+        with self._guard(subject):
+            delivery = await self._requests.ask(
+                subject, payload, headers=headers, timeout=self.timeout
+            )
+            try:
+                response = jetstream.answer(delivery.payload)
+            except JetStreamError as error:
+                if error.code in tolerate:
+                    return {}
+                raise
+        with contextlib.suppress(KeyError, TypeError, ValueError):
+            sent_at = datetime.fromisoformat(response["ts"]).timestamp()
+            self.clock_offset = sent_at - time.monotonic()
+        return response
