@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import sqlite3
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -174,29 +174,26 @@ class KeptRecords(RecordReader):
 
     def check(self) -> None:
         """Raise sqlite3.DatabaseError if the file is damaged. This reads all of it."""
-        with contextlib.closing(_connect(self.path)) as database:
-            (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
+        (found,) = self._column("PRAGMA quick_check(1)")
         if found != "ok":
             raise sqlite3.DatabaseError(found.splitlines()[-1])
 
     def others(self, seen: Collection[str] = ()) -> list[str]:
         """Return the keys of all records but these."""
-        with contextlib.closing(_connect(self.path)) as database:
-            rows: Iterable[tuple[str]] = database.execute("SELECT key FROM records")
-            return [key for (key,) in rows if key not in seen]
+        return [key for key in self._column("SELECT key FROM records") if key not in seen]
 
     def unstored(self) -> list[str]:
         """Return the keys of the records that the bucket lacks, which have the revision 0."""
-        with contextlib.closing(_connect(self.path)) as database:
-            return [
-                key for (key,) in database.execute("SELECT key FROM records WHERE revision = 0")
-            ]
+        return self._column("SELECT key FROM records WHERE revision = 0")
 
     def with_text(self, text: str) -> list[str]:
         """Return the keys of all records whose value has this text."""
-        question = "SELECT key FROM records WHERE instr(value, ?)"
+        return self._column("SELECT key FROM records WHERE instr(value, ?)", text.encode())
+
+    def _column(self, query: str, *parameters: bytes) -> list[str]:
+        """Return the single column of a query, on a connection of the calling thread."""
         with contextlib.closing(_connect(self.path)) as database:
-            return [key for (key,) in database.execute(question, (text.encode(),))]
+            return [value for (value,) in database.execute(query, parameters)]
 
     def tidy(self) -> None:
         """Move the last writes from the log into the file, and wait for the disk."""

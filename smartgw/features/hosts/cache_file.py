@@ -5,13 +5,12 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.features.hosts.problems import HOSTS_RESTORED
-from smartgw.state.disk.folder import FileKind, SnapshotWriter, Stamp, StateFolder, check, stamp_of
+from smartgw.state.disk.folder import FileNames, KeptFolder, SnapshotWriter, Stamp, check, stamp_of
 from smartgw.state.disk.signed import COUNTS, Form, malformed
 from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.protocol.addresses import parse_address
@@ -110,13 +109,46 @@ SETTLE: Final = 10.0
 """Seconds after which a start no longer waits for the verdict on every host that it kept."""
 SLICE: Final = 64
 """Hosts that are encoded before the event loop can have the interpreter again."""
-KIND: Final = FileKind(
-    name="snapshot",
-    prefix="",
-    most=FORM.most,
-    lost="hosts will be known when the bus tells of them",
-    decode=decode,
-)
+
+
+class HostsFolder(KeptFolder):
+    """Holds the snapshot of hosts, which is replaced as a whole, and counts its writes."""
+
+    def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
+        lost = "hosts will be known when the bus tells of them"
+        names = FileNames(name="snapshot", prefix="", most=FORM.most, lost=lost)
+        super().__init__(path, names, seed_file)
+        self._cluster = cluster
+
+    def load(self) -> Contents | None:
+        """Read the snapshot. An invalid file is renamed and logged."""
+        key = self.identity().public_key
+        seen = self._reached()[0]
+        contents = self._load(
+            lambda: decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
+        )
+        if contents is not None:
+            self.generation = contents.generation
+        return contents
+
+    def write(self, hosts: Iterable[str], time: float, tunnelled: int = 0) -> None:
+        """Atomically replace the snapshot with hosts from `encode_host`, as of a Unix time."""
+        identity = self.identity()
+        self._take_lock()
+        # During a handover, the previous process may have written since the snapshot was loaded.
+        generation = max(self.generation, self._reached()[0]) + 1
+        data = encode(
+            hosts,
+            cluster=self._cluster,
+            generation=generation,
+            time=time,
+            identity=identity,
+            tunnelled=tunnelled,
+        )
+        self._replace(self.name, data)
+        self.generation = generation
+        # Written second, so that a crash in between leaves a snapshot that is still accepted.
+        self._replace(self._generation_file, b"%d\n" % generation)
 
 
 class LastGood(SnapshotWriter[Contents]):
@@ -136,7 +168,7 @@ class LastGood(SnapshotWriter[Contents]):
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._files = StateFolder(folder, cluster, KIND, seed_file)
+        self._files = HostsFolder(folder, cluster, seed_file)
         super().__init__(self._files, interval=interval, refresh=REFRESH, wall=wall)
         self.tunnelled = 0
         self._records = records
@@ -216,9 +248,9 @@ class LastGood(SnapshotWriter[Contents]):
     def make(self) -> Callable[[float], None]:
         # Records never change, so a thread may read them.
         records = [record for record in self._records() if _was_good(record)]
-        return partial(self._files.write, partial(self._encode, records))
+        return lambda wall: self._files.write(self._encode(records), wall, self.tunnelled)
 
-    def _encode(self, records: Sequence[HostRecord], stamp: Stamp, identity: Identity) -> bytes:
+    def _encode(self, records: Sequence[HostRecord]) -> list[str]:
         before, self._encoded = self._encoded, {}
         for number, record in enumerate(records):
             kept = before.get(record.host_id)
@@ -227,14 +259,7 @@ class LastGood(SnapshotWriter[Contents]):
             self._encoded[record.host_id] = kept
             if number % SLICE == SLICE - 1:
                 time.sleep(0)
-        return encode(
-            [text for _, text in self._encoded.values()],
-            cluster=stamp.cluster,
-            generation=stamp.generation,
-            time=stamp.time,
-            identity=identity,
-            tunnelled=self.tunnelled,
-        )
+        return [text for _, text in self._encoded.values()]
 
     def _known(self, record: HostRecord) -> KnownHost:
         described = Description(

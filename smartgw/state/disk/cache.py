@@ -33,8 +33,6 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ENTRY: Final = Form(b"smartgw-changes", b"smartgw/changes/v1", 1, BUNDLE.most)
-EARLIER: Final = Form(b"smartgw-desired", b"smartgw/desired/v1", 1, BUNDLE.most)
-"""The file of the versions before bundles: one entry with all records."""
 SMALL: Final = 1_000
 """A bundle of at most so many records is written anew soon after each change."""
 _LEAST_ROOM: Final = 1 << 20
@@ -91,15 +89,6 @@ def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: Publ
 
     Unreadable records are no fault here: they have the effect that they have in the bucket.
     """
-    if data.startswith(EARLIER.magic):
-        kept = _applied(Desired(), EARLIER.body(data, key), {}, cluster)
-    else:
-        kept = _read_bundle(data, changes, cluster, key)
-    check(Stamp(cluster, kept.desired.generation, kept.time), cluster, seen.generation)
-    return kept
-
-
-def _read_bundle(data: bytes, changes: bytes, cluster: str, key: PublicKey) -> Decisions:
     bundle = read_bundle(data, (key,))
     # Not the gateway: its id may be the machine's name, which changes with a container.
     bundle.head.check_scope(cluster, None)
@@ -110,12 +99,13 @@ def _read_bundle(data: bytes, changes: bytes, cluster: str, key: PublicKey) -> D
     for entry in ENTRY.split(changes):
         before = Desired() if kept is None else kept.desired
         kept = _applied(before, ENTRY.body(entry, key), bundle.values, cluster)
-    if kept is not None:
-        return kept
-    draft, head = Draft(Desired()), bundle.head
-    for name, value in in_slices(bundle.values.items()):
-        draft.keep(name, stored_of(name, value or b"", 0, head.time))
-    return Decisions(draft.done(head.generation, "")[0], head.time)
+    if kept is None:
+        draft = Draft(Desired())
+        for name, value in in_slices(bundle.values.items()):
+            draft.keep(name, stored_of(name, value or b"", 0, bundle.head.time))
+        kept = Decisions(draft.done(bundle.head.generation, "")[0], bundle.head.time)
+    check(Stamp(cluster, kept.desired.generation, kept.time), cluster, seen.generation)
+    return kept
 
 
 def _applied(before: Desired, body: bytes, values: RecordValues, cluster: str) -> Decisions:

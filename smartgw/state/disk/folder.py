@@ -84,7 +84,6 @@ _REMEDIES = {
 
 
 T = TypeVar("T")
-S = TypeVar("S", bound=Stamp)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,19 +102,6 @@ class FileNames:
     lost: str
 
 
-@dataclass(frozen=True, slots=True)
-class FileKind(FileNames, Generic[S]):
-    """A kind of file with a `Stamp`.
-
-    `decode` parses one. Its `seen` is the highest generation so far. Raises SnapshotRefused.
-    """
-
-    decode: Callable[..., S]
-
-
-Encode = Callable[[Stamp, Identity], bytes]
-
-
 class KeptFolder:
     """A folder with one kind of file. It is created if its parent exists.
 
@@ -125,7 +111,9 @@ class KeptFolder:
 
     def __init__(self, path: Path, kind: FileNames, seed_file: Path | None) -> None:
         self.path = path
+        self.name = kind.name
         self._kind = kind
+        self._generation_file = f"{kind.prefix}generation"
         self.refused: FileFault | None = None
         self.generation = 0
         self._seed_file = seed_file
@@ -156,15 +144,6 @@ class KeptFolder:
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
-
-    @property
-    def name(self) -> str:
-        """The name of the file."""
-        return self._kind.name
-
-    @property
-    def _generation_file(self) -> str:
-        return f"{self._kind.prefix}generation"
 
     def identity(self) -> Identity:
         """Return the key that signs the files. Create the folder and the key if need be."""
@@ -199,7 +178,7 @@ class KeptFolder:
             return
         with contextlib.suppress(OSError):
             self._take_lock()
-            for name in (self._kind.name, self._generation_file):
+            for name in (self.name, self._generation_file):
                 (self.path / f"{name}.new").unlink(missing_ok=True)
         self.close()
 
@@ -227,11 +206,7 @@ class KeptFolder:
         """Write a new file and rename it, so that readers never see a part."""
         fresh = self.path / f"{name}.new"
         try:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
-            with os.fdopen(os.open(fresh, flags, 0o600), "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
+            _write_synced(fresh, data, os.O_CREAT | os.O_TRUNC)
             os.replace(fresh, self.path / name)
         except OSError:
             with contextlib.suppress(OSError):
@@ -246,9 +221,9 @@ class KeptFolder:
     def _set_aside(self, fault: FileFault, text: str) -> None:
         """Rename a refused file, to keep it for diagnosis."""
         self.refused = fault
-        path = self.path / self._kind.name
+        path = self.path / self.name
         remedy = _REMEDIES.get(fault, self._kind.lost).format(generation=self._generation_file)
-        prefix = f"{self._kind.name}.refused-"
+        prefix = f"{self.name}.refused-"
         try:
             aside = {_number(name): name for name in os.listdir(self.path) if prefix in name}
             number = max(aside, default=0) + 1
@@ -261,38 +236,6 @@ class KeptFolder:
             _log.error(
                 "%s: refused, %s; cannot be set aside (%s); %s", path, text, error.strerror, remedy
             )
-
-
-class StateFolder(KeptFolder, Generic[S]):
-    """Keeps a file that is replaced as a whole, and counts its writes."""
-
-    def __init__(
-        self, path: Path, cluster: str, kind: FileKind[S], seed_file: Path | None = None
-    ) -> None:
-        super().__init__(path, kind, seed_file)
-        self._cluster = cluster
-        self._decode = kind.decode
-
-    def load(self) -> S | None:
-        """Read the file. An invalid one is set aside and logged."""
-        key, seen = self.identity().public_key, self._reached()[0]
-        contents = self._load(
-            lambda: self._decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
-        )
-        if contents is not None:
-            self.generation = contents.generation
-        return contents
-
-    def write(self, encode: Encode, time: float) -> None:
-        """Replace the file atomically."""
-        identity = self.identity()
-        self._take_lock()
-        # Another process may have written since we looked: that of before a handover.
-        generation = max(self.generation, self._reached()[0]) + 1
-        self._replace(self.name, encode(Stamp(self._cluster, generation, time), identity))
-        self.generation = generation
-        # Second, so that a kill in between leaves a file above the number, not below.
-        self._replace(self._generation_file, b"%d\n" % generation)
 
 
 class BundleFolder(KeptFolder):
@@ -312,11 +255,9 @@ class BundleFolder(KeptFolder):
     def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
         """Return what `decode` makes of the bundle and its changes, or None if it refuses them."""
 
-        def read() -> T:
-            seen = self.seen()
-            return decode(*self.read_files(), seen)
-
-        return self._load(read)
+        # Read the mark first, because another process writes it after the files.
+        seen = self.seen()
+        return self._load(lambda: decode(*self.read_files(), seen))
 
     def read_files(self) -> tuple[bytes, bytes]:
         """Return the bundle and its changes without modifying the folder. Raises OSError."""
@@ -332,8 +273,6 @@ class BundleFolder(KeptFolder):
     def seen(self) -> HighestSeen:
         """Return what was marked last."""
         generation, version = self._reached()
-        if version is None:
-            return HighestSeen()  # versions before bundles counted their writes there
         return HighestSeen(generation, None if version == self._NO_VERSION else version)
 
     def marked_at(self) -> float:
@@ -359,11 +298,7 @@ class BundleFolder(KeptFolder):
 
     def append(self, changes: bytes) -> None:
         """Add changes, and return once they are on disk. After an error, use `replace`."""
-        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
-        with os.fdopen(os.open(self.path / self._changes, flags), "wb") as file:
-            file.write(changes)
-            file.flush()
-            os.fsync(file.fileno())
+        _write_synced(self.path / self._changes, changes, os.O_APPEND)
 
     def mark(self, seen: HighestSeen, wall: float) -> None:
         """Note what the files had at a Unix time, so that older ones are refused from now on."""
@@ -374,6 +309,15 @@ class BundleFolder(KeptFolder):
 
     def _changes_of(self, bundle: bytes) -> str:
         return self._CHANGES + sha256(bundle[: bundle.find(b"\n")]).hexdigest()[:16]
+
+
+def _write_synced(path: Path, data: bytes, flags: int) -> None:
+    """Write to a file that is opened with `flags`, and return once the data is on disk."""
+    descriptor = os.open(path, flags | os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(descriptor)
 
 
 def _number(name: str) -> int:

@@ -13,8 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.hosts.cache_file import KIND, Contents, encode, encode_host
-from smartgw.state.disk.folder import StateFolder
+from smartgw.features.hosts.cache_file import HostsFolder, encode, encode_host
 from smartgw.state.disk.signed import FileFault
 from smartgw_hosts import keyfile
 from tests.support.gateway import identity_of, seed_file
@@ -24,52 +23,38 @@ from tests.support.snapshots import HOST
 HOSTS = [encode_host(replace(HOST, host_id=f"h{number}")) for number in range(3)]
 
 
-def hosts_in(path: Path, seed: Path | None = None) -> StateFolder[Contents]:
+def hosts_in(path: Path, seed: Path | None = None) -> HostsFolder:
     """A folder for snapshots of hosts."""
-    return StateFolder(path, "c1", KIND, seed)
-
-
-def write(folder: StateFolder[Contents], hosts: list[str], time: float) -> None:
-    """Write a snapshot of these hosts."""
-    folder.write(
-        lambda stamp, identity: encode(
-            hosts,
-            cluster=stamp.cluster,
-            generation=stamp.generation,
-            time=stamp.time,
-            identity=identity,
-        ),
-        time,
-    )
+    return HostsFolder(path, "c1", seed)
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> StateFolder[Contents]:
+def folder(tmp_path: Path) -> HostsFolder:
     """A folder with one snapshot of three hosts."""
     folder = hosts_in(tmp_path / "state")
     assert folder.load() is None
-    write(folder, HOSTS, 1000.0)
+    folder.write(HOSTS, 1000.0)
     folder.close()
     return folder
 
 
-def again(folder: StateFolder[Contents]) -> StateFolder[Contents]:
+def again(folder: HostsFolder) -> HostsFolder:
     """The same folder after a restart."""
     return hosts_in(folder.path)
 
 
-def kept_aside(folder: StateFolder[Contents]) -> list[str]:
+def kept_aside(folder: HostsFolder) -> list[str]:
     return sorted(path.name for path in folder.path.glob("*.refused-*"))
 
 
-def test_a_restart_finds_what_was_written(folder: StateFolder[Contents]) -> None:
+def test_a_restart_finds_what_was_written(folder: HostsFolder) -> None:
     """11.2: The last good snapshot survives a restart; generations rise over restarts."""
     fresh = again(folder)
     contents = fresh.load()
     assert contents is not None
     assert [host.host_id for host in contents.hosts] == ["h0", "h1", "h2"]
     assert (contents.generation, contents.time) == (1, 1000.0)
-    write(fresh, HOSTS[:1], 2000.0)
+    fresh.write(HOSTS[:1], 2000.0)
     contents = again(folder).load()
     assert contents is not None
     assert (contents.generation, len(contents.hosts)) == (2, 1)
@@ -92,7 +77,7 @@ def test_an_identity_is_made(tmp_path: Path, caplog: pytest.LogCaptureFixture) -
 def test_a_named_identity_signs(tmp_path: Path) -> None:
     """9.5: A named identity is used, and what another one signed is refused."""
     named = hosts_in(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
-    write(named, HOSTS, 1000.0)
+    named.write(HOSTS, 1000.0)
     named.close()
     assert not (tmp_path / "state/identity.seed").exists()
     other = hosts_in(tmp_path / "state", seed_file(tmp_path / "b.seed", "b"))
@@ -111,7 +96,7 @@ def test_a_named_identity_signs(tmp_path: Path) -> None:
     ],
 )
 def test_a_refused_file_is_set_aside(
-    folder: StateFolder[Contents], caplog: pytest.LogCaptureFixture, spoil: object, fault: FileFault
+    folder: HostsFolder, caplog: pytest.LogCaptureFixture, spoil: object, fault: FileFault
 ) -> None:
     """11.2: What is refused is set aside with its reason, and the next start is a clean one."""
     path = folder.path / "snapshot"
@@ -123,18 +108,16 @@ def test_a_refused_file_is_set_aside(
     assert fault in caplog.text
     assert fresh.load() is None
     assert fresh.refused is None
-    write(fresh, HOSTS, 3000.0)
+    fresh.write(HOSTS, 3000.0)
     contents = again(folder).load()
     assert contents is not None
     assert contents.generation == 2, "above all that were ever written"
 
 
-def test_an_older_one_put_back(
-    folder: StateFolder[Contents], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_older_one_put_back(folder: HostsFolder, caplog: pytest.LogCaptureFixture) -> None:
     """11.2: An older snapshot that was put back is refused, and how to insist is said."""
     old = (folder.path / "snapshot").read_bytes()
-    write(folder, HOSTS, 2000.0)
+    folder.write(HOSTS, 2000.0)
     folder.close()
     (folder.path / "snapshot").write_bytes(old)
     fresh = again(folder)
@@ -146,7 +129,7 @@ def test_an_older_one_put_back(
     assert again(folder).load() is not None
 
 
-def test_refused_files_are_bounded(folder: StateFolder[Contents]) -> None:
+def test_refused_files_are_bounded(folder: HostsFolder) -> None:
     """11.2: A file that is refused again and again does not fill the disk."""
     for number in range(1, 13):
         (folder.path / "snapshot").write_bytes(b"%d" % number)
@@ -154,7 +137,7 @@ def test_refused_files_are_bounded(folder: StateFolder[Contents]) -> None:
     assert kept_aside(folder) == sorted(f"snapshot.refused-malformed-{n}" for n in range(8, 13))
 
 
-def test_what_is_no_file(folder: StateFolder[Contents]) -> None:
+def test_what_is_no_file(folder: HostsFolder) -> None:
     """11.2: Whatever stands in the snapshot's place, the gateway starts."""
     path = folder.path / "snapshot"
     for make in (os.mkdir, os.mkfifo, lambda path: os.symlink("nowhere", path)):
@@ -162,12 +145,12 @@ def test_what_is_no_file(folder: StateFolder[Contents]) -> None:
         make(path)
         assert again(folder).load() is None
     (folder.path / "generation").write_bytes(b"\xff not a number")
-    write(folder, HOSTS, 2000.0)
+    folder.write(HOSTS, 2000.0)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EROFS, errno.EIO, errno.EDQUOT])
 def test_a_failed_write_leaves_the_old_one(
-    folder: StateFolder[Contents], monkeypatch: pytest.MonkeyPatch, code: int
+    folder: HostsFolder, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """11.2: A full or broken disk costs the new snapshot, never the old one."""
 
@@ -176,7 +159,7 @@ def test_a_failed_write_leaves_the_old_one(
 
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match=os.strerror(code)):
-        write(folder, HOSTS[:1], 2000.0)
+        folder.write(HOSTS[:1], 2000.0)
     monkeypatch.undo()
     folder.close()
     contents = again(folder).load()
@@ -185,16 +168,16 @@ def test_a_failed_write_leaves_the_old_one(
     assert not (folder.path / "snapshot.new").exists()
 
 
-def test_one_process_writes(folder: StateFolder[Contents]) -> None:
+def test_one_process_writes(folder: HostsFolder) -> None:
     """11.1, 11.2: In a handover the old generation writes to its end, then the new one, above."""
     old, new = again(folder), again(folder)
-    write(old, HOSTS, 2000.0)
+    old.write(HOSTS, 2000.0)
     assert new.load() is not None
     with pytest.raises(OSError, match="another process writes there"):
-        write(new, HOSTS, 3000.0)
-    write(old, HOSTS, 4000.0)
+        new.write(HOSTS, 3000.0)
+    old.write(HOSTS, 4000.0)
     old.close()
-    write(new, HOSTS, 5000.0)
+    new.write(HOSTS, 5000.0)
     contents = again(folder).load()
     assert contents is not None
     assert contents.generation == 4
@@ -204,7 +187,7 @@ WRITING = """
 import os, sys
 from pathlib import Path
 from tests.support.servers import die_with
-from tests.integration.state.test_disk import HOSTS, hosts_in, write
+from tests.integration.state.test_disk import HOSTS, hosts_in
 parent = os.getpid()
 while (start := os.read(0, 1)) and os.fork():
     os.wait()
@@ -215,10 +198,10 @@ die_with(parent)
 print(os.getpid(), flush=True)
 folder = hosts_in(Path(sys.argv[1]))
 print(folder.load() is not None, flush=True)
-write(folder, HOSTS * 100, 1000.0)
+folder.write(HOSTS * 100, 1000.0)
 print("written", flush=True)
 while True:
-    write(folder, HOSTS * 100, 1000.0)
+    folder.write(HOSTS * 100, 1000.0)
 """
 """Starts a writer for each byte that it reads, as a fork: the imports take a second."""
 
@@ -245,7 +228,7 @@ def test_killed_while_it_writes(tmp_path: Path) -> None:
             generation = contents.generation
 
 
-def test_not_written_by_others(folder: StateFolder[Contents]) -> None:
+def test_not_written_by_others(folder: HostsFolder) -> None:
     """11.2: A snapshot that somebody else signed is not used."""
     data = encode(HOSTS, cluster="c1", generation=9, time=1, identity=identity_of("thief"))
     (folder.path / "snapshot").write_bytes(data)

@@ -12,12 +12,11 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.disk import cache as last_desired
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope, HighestSeen, read_bundle
-from smartgw.state.disk.cache import EARLIER, LastDesired, bundle_of, read
+from smartgw.state.disk.cache import ENTRY, LastDesired, bundle_of, read
 from smartgw.state.disk.signed import FileFault, SnapshotRefused
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from tests.support.gateway import identity_of, seed_file
-from tests.support.paths import DATA_DIR
 
 OURS = identity_of("the cluster")
 RECORDS: list[Record] = [
@@ -46,9 +45,9 @@ SCOPE = BundleScope("c1", "gw-1", ALL_TENANTS)
 DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, OURS)
 
 
-def fault(data: bytes, seen: int = 0) -> FileFault:
+def fault(data: bytes, seen: int = 0, changes: bytes = b"") -> FileFault:
     with pytest.raises(SnapshotRefused) as refused:
-        read(data, b"", HighestSeen(seen), "c1", OURS.public_key)
+        read(data, changes, HighestSeen(seen), "c1", OURS.public_key)
     assert str(refused.value).isprintable()
     return refused.value.fault
 
@@ -154,14 +153,6 @@ def test_a_bundle_alone_is_enough() -> None:
     assert (found.version, found.generation) == (STATE.version, STATE.generation)
 
 
-def test_the_file_of_the_version_before_is_read(tmp_path: Path) -> None:
-    """11.2: an upgraded gateway starts without the bus. That version counted its writes."""
-    earlier = DATA_DIR / "bundles/desired-before-bundles"
-    (tmp_path / "desired").write_bytes(earlier.read_bytes())
-    (tmp_path / "desired.generation").write_text("700\n")
-    assert Disk(tmp_path).restarted() == facts(replace(STATE, lift=0))
-
-
 async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
     """16.4: no ACK without the disk. The process before a handover is awaited."""
     successor = disk.process()
@@ -210,7 +201,7 @@ def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
 )
 def test_signed_but_of_other_rules(body: bytes) -> None:
     """11.2: What our key signed but no version of ours can mean is refused, never a crash."""
-    assert fault(EARLIER.seal(body, OURS)) is FileFault.MALFORMED
+    assert fault(DATA, changes=ENTRY.seal(body, OURS)) is FileFault.MALFORMED
 
 
 @given(st.binary(max_size=300))
