@@ -79,6 +79,7 @@ DOES_IO = {
     "smartgw_hosts.bus.queue",
     "smartgw.state.requests",
     "smartgw_hosts.bus.user_key",
+    "smartgw_hosts.file_watch",
     "smartgw_hosts.registry.enrolment_file",
     "smartgw_hosts.keyfile",
     "smartgw_hosts.registry.discovery",

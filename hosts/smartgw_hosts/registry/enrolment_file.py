@@ -5,11 +5,11 @@ removes no host. A file with an error has no effect.
 """
 
 import logging
-import os
 import re
 import time
 from pathlib import Path
 
+from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.protocol.enrolment import Enrolment, EnrolmentError, parse
 
 POLL_SECONDS = 0.5
@@ -23,7 +23,8 @@ _log = logging.getLogger(__name__)
 class EnrolmentFile:
     """Follows a file by `poll`, which is called every `POLL_SECONDS`.
 
-    `current` is the list in force.
+    `current` is the active list. `refused` says why the file is rejected and which list is active
+    instead, or is empty.
 
     Raises EnrolmentError if the first read fails. Later errors are logged once, and the previous
     list stays in force.
@@ -31,16 +32,10 @@ class EnrolmentFile:
 
     def __init__(self, path: str | Path) -> None:
         self._path = Path(path)
-        # What was seen before reading, so that a change while reading is seen by the next poll.
-        self._seen = self._tried = file_stamp(self._path)
+        self._watch = FileWatch(self._path)
         self._by_host = self._read()
         self._since = time.time()
-        self._refused = ""
-
-    @property
-    def refused(self) -> str:
-        """Why the present file is refused, and which list is in force; empty if it is valid."""
-        return self._refused
+        self.refused = ""
 
     @property
     def current(self) -> tuple[Enrolment, ...]:
@@ -52,18 +47,15 @@ class EnrolmentFile:
 
         Return whether another list is in force now. This blocks while it reads.
         """
-        now = file_stamp(self._path)
-        moved, self._seen = now != self._seen, now
-        if moved or now == self._tried:
+        if not self._watch.settled():
             return False
-        self._tried = now
         try:
             by_host = self._read()
         except EnrolmentError as error:
             since = time.strftime("%H:%M", time.localtime(self._since))
             place = _PLACE.search(str(error))
             where = f" {place[0].removeprefix('at ')}" if place else ""
-            self._refused = f"{self._path.name}{where} is refused, the list of {since} is in force"
+            self.refused = f"{self._path.name}{where} is refused, the list of {since} is in force"
             _log.error(
                 "the enrolment list of %s stays in force, for the new one is refused; "
                 "correct it, which needs no restart:\n%s",
@@ -71,7 +63,7 @@ class EnrolmentFile:
                 error,
             )
             return False
-        self._refused = ""
+        self.refused = ""
         if by_host == self._by_host:
             return False
         self._by_host = by_host
@@ -93,12 +85,3 @@ class EnrolmentFile:
         except EnrolmentError as error:
             raise EnrolmentError(*(f"{self._path}: {line}" for line in error.problems)) from None
         return {enrolment.host_id: enrolment for enrolment in enrolments}
-
-
-def file_stamp(path: Path) -> tuple[int, int, int] | None:
-    """Return a value that changes with the file, whether it is edited or replaced."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_mtime_ns, status.st_size, status.st_ino

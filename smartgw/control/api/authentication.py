@@ -25,11 +25,11 @@ from smartgw.control.api.operator import Operator
 from smartgw.control.api.sign_in import PageSignIn
 from smartgw.control.health.problems import ISSUER_DOWN
 from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, claimed, judge
+from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.keyfile import open_at_once
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.registry.enrolment_file import file_stamp
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import end
 
@@ -70,16 +70,14 @@ class IssuerKeys:
         self._clock = clock
         self._resolver = CachingResolver()
         self._log = RateLimitedLogger(600.0, _log)
-        self._stamp: tuple[int, int, int] | None = None
+        self._watch = None if file is None else FileWatch(file)
         self._asked_at = float("-inf")
-        self._good_at: float | None = None
         self._reading: asyncio.Task[None] | None = None
         self._following: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start to follow the source. A file is read at once."""
         if self._file is not None:
-            self._stamp = file_stamp(self._file)
             self._take(_content(self._file))
         self._following = asyncio.create_task(self._follow(), name=f"keys of {self.name}")
 
@@ -101,12 +99,10 @@ class IssuerKeys:
 
     async def _follow(self) -> None:
         while True:
-            if self._file is not None:
+            if self._watch is not None:
                 await asyncio.sleep(FILE_POLL_SECONDS)
-                stamp = await asyncio.to_thread(file_stamp, self._file)
-                if stamp == self._stamp:
+                if not await asyncio.to_thread(self._watch.changed):
                     continue
-                self._stamp = stamp
             if self._reading is None:
                 self._reading = asyncio.create_task(self._read())
             await asyncio.shield(self._reading)
@@ -152,10 +148,9 @@ class IssuerKeys:
             else:
                 self.fault = ""
                 self.content = content
-                self._good_at = self._clock()
                 return
         self.fault = f"keys of {self.name}: {self._file or self._url or self.name} {content}"
-        in_force = "none are in force" if self._good_at is None else "the last ones stay in force"
+        in_force = "none are in force" if self.content is None else "the last ones stay in force"
         self._log(logging.ERROR, "keys", f"{self.fault}; {in_force}")
 
 

@@ -11,6 +11,7 @@ import aiohttp
 
 from smartgw.base.http_client import fetch
 from smartgw.routing.clusters.view import SourceFault
+from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.ownership.clusters import (
     MAX_BYTES,
     PATH,
@@ -20,7 +21,6 @@ from smartgw_hosts.ownership.clusters import (
     age_of,
     parse,
 )
-from smartgw_hosts.registry.enrolment_file import file_stamp
 from smartgw_hosts.resolver import CachingResolver
 
 TIMEOUT = 2.0
@@ -63,7 +63,7 @@ class ListFile:
     def __init__(self, path: Path) -> None:
         self.name = str(path)
         self._path = path
-        self._stamp: object = _NEVER
+        self._watch = FileWatch(path)
         self._still = False
         self._found: Found | Failure | None = None
         self._told: Found | Failure | None = None
@@ -73,11 +73,10 @@ class ListFile:
         return await asyncio.to_thread(self._look)
 
     def _look(self) -> Found | Failure:
-        stamp = file_stamp(self._path)
-        if stamp != self._stamp or not self._still:
+        changed = self._watch.changed() or self._found is None
+        if changed or not self._still:
             # Twice, for two writes within one tick of the file system's clock have one stamp.
-            self._still = stamp == self._stamp
-            self._stamp = stamp
+            self._still = not changed
             found = self._parsed()
             if found != self._found:
                 self._found = found
@@ -130,6 +129,3 @@ class Validator:
             except ListRefused as error:
                 return Failure(error.fault, str(error))
         return Found(self._read[1], age_of(age))
-
-
-_NEVER = object()

@@ -20,7 +20,7 @@ from smartgw.base.telemetry.problem import (
 )
 from smartgw_certs.checks import REMEDIES, CertificateRefused, peek, read
 from smartgw_certs.choice import Certificate
-from smartgw_hosts.registry.enrolment_file import file_stamp
+from smartgw_hosts.file_watch import FileWatch
 
 POLL_SECONDS: Final = 1.0
 _WOKEN: Final = 500
@@ -71,8 +71,7 @@ class _Followed:
         self._certificate = certificate
         self._key = key
         self._reading = threading.Lock()
-        # What was seen before reading, so that a change while reading is seen by the next poll.
-        self._seen = self._tried = self._stamp()
+        self._watch = FileWatch(certificate, key)
         self.current = self._peek()
         if self.current is None:
             self._read()
@@ -91,11 +90,8 @@ class _Followed:
 
     def poll(self) -> bool:
         """Check the files once. Return whether another certificate is in use now."""
-        now = self._stamp()
-        moved, self._seen = now != self._seen, now
-        if moved or now == self._tried:
+        if not self._watch.settled():
             return False
-        self._tried = now
         with self._reading:
             return self._read()
 
@@ -116,9 +112,6 @@ class _Followed:
         severity = Severity.CRITICAL if left <= 0 else None
         subject = Subject("certificate", name)
         yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
-
-    def _stamp(self) -> object:
-        return file_stamp(self._certificate), file_stamp(self._key)
 
     def _peek(self) -> Certificate | None:
         try:
