@@ -1,10 +1,13 @@
 """The public keys of an issuer of tokens, as a JWK set (RFC 7517, RFC 7518, RFC 8037).
 
 A key decides by its type and its `alg` which algorithms count, never a token (contract 14.7).
+
+PyJWT is not used here, because importing it costs each worker about 2 MB and blocks its first
+request with a token, and because its key parser accepts invalid base64.
 """
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
 from cryptography.exceptions import InvalidSignature
@@ -27,14 +30,11 @@ _MAX_KEYS: Final = 32
 
 _HASHES: Final = {"256": hashes.SHA256(), "384": hashes.SHA384(), "512": hashes.SHA512()}
 _RSA_ALGORITHMS: Final = frozenset(f"{kind}{size}" for kind in ("RS", "PS") for size in _HASHES)
-_CURVES: Final[Mapping[str, tuple[str, ec.EllipticCurve, int]]] = {
-    "P-256": ("ES256", ec.SECP256R1(), 32),
-    "P-384": ("ES384", ec.SECP384R1(), 48),
+_CURVES: Final[Mapping[str, tuple[str, ec.EllipticCurve]]] = {
+    "P-256": ("ES256", ec.SECP256R1()),
+    "P-384": ("ES384", ec.SECP384R1()),
 }
 ALGORITHMS: Final = frozenset((*_RSA_ALGORITHMS, "ES256", "ES384", ED25519))
-
-Verify = Callable[[str, bytes, bytes], None]
-"""Verifies a signature of a text by an algorithm. Raises InvalidSignature."""
 
 
 class KeysRefused(ValueError):
@@ -49,8 +49,28 @@ class IssuerKey:
     """
 
     algorithms: frozenset[str]
-    verify: Verify
+    public_key: rsa.RSAPublicKey | ec.EllipticCurvePublicKey | Ed25519PublicKey
     material: str
+
+    def verify(self, algorithm: str, signature: bytes, signed: bytes) -> None:
+        """Verify a signature with one of `algorithms`. Raises InvalidSignature."""
+        key = self.public_key
+        if isinstance(key, Ed25519PublicKey):
+            return key.verify(signature, signed)
+        digest = _HASHES[algorithm[2:]]
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            # RFC 7518 3.4: the signature is R followed by S, both at their full length.
+            size = key.key_size // 8
+            if len(signature) != 2 * size:
+                raise InvalidSignature
+            der = encode_dss_signature(
+                int.from_bytes(signature[:size], "big"), int.from_bytes(signature[size:], "big")
+            )
+            return key.verify(der, signed, ec.ECDSA(digest))
+        if algorithm.startswith("PS"):
+            pss = padding.PSS(padding.MGF1(digest), digest.digest_size)
+            return key.verify(signature, signed, pss, digest)
+        return key.verify(signature, signed, padding.PKCS1v15(), digest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,55 +146,25 @@ def _key(jwk: Mapping[str, object]) -> IssuerKey | None:
     if not isinstance(operations, list) or "verify" not in operations:
         return None
     kind, curve = jwk.get("kty"), str(jwk.get("crv"))
+    material = " ".join(str(jwk.get(name, "")) for name in ("n", "e", "x", "y"))
     if kind == "RSA":
         numbers = rsa.RSAPublicNumbers(_number(jwk, "e"), _number(jwk, "n"))
         if not MIN_RSA_BITS <= numbers.n.bit_length() <= _MAX_RSA_BITS:
             return None
-        found, verify = _RSA_ALGORITHMS, _rsa(numbers.public_key())
+        key = IssuerKey(_RSA_ALGORITHMS, numbers.public_key(), material)
     elif kind == "EC" and curve in _CURVES:
-        algorithm, form, size = _CURVES[curve]
-        point = ec.EllipticCurvePublicNumbers(_number(jwk, "x"), _number(jwk, "y"), form)
-        found, verify = frozenset((algorithm,)), _ec(point.public_key(), size)
+        algorithm, parameters = _CURVES[curve]
+        point = ec.EllipticCurvePublicNumbers(_number(jwk, "x"), _number(jwk, "y"), parameters)
+        key = IssuerKey(frozenset((algorithm,)), point.public_key(), material)
     elif kind == "OKP" and curve == "Ed25519":
-        found = frozenset((ED25519,))
-        verify = _ed25519(Ed25519PublicKey.from_public_bytes(PublicKey(_bytes(jwk, "x")).value))
+        public_key = Ed25519PublicKey.from_public_bytes(PublicKey(_bytes(jwk, "x")).value)
+        key = IssuerKey(frozenset((ED25519,)), public_key, material)
     else:
         return None
-    told = jwk.get("alg")
-    if told is not None:
-        found = found & {ED25519 if told == "Ed25519" else str(told)}
-    material = " ".join(str(jwk.get(name, "")) for name in ("n", "e", "x", "y"))
-    return IssuerKey(found, verify, material) if found else None
-
-
-def _rsa(key: rsa.RSAPublicKey) -> Verify:
-    def verify(algorithm: str, signature: bytes, signed: bytes) -> None:
-        digest = _HASHES[algorithm[2:]]
-        if algorithm[:2] == "PS":
-            salted = padding.PSS(padding.MGF1(digest), digest.digest_size)
-            key.verify(signature, signed, salted, digest)
-        else:
-            key.verify(signature, signed, padding.PKCS1v15(), digest)
-
-    return verify
-
-
-def _ec(key: ec.EllipticCurvePublicKey, size: int) -> Verify:
-    def verify(algorithm: str, signature: bytes, signed: bytes) -> None:
-        # RFC 7518 3.4: both numbers in full length, one behind the other.
-        if len(signature) != 2 * size:
-            raise InvalidSignature
-        one, other = (int.from_bytes(signature[at : at + size], "big") for at in (0, size))
-        key.verify(encode_dss_signature(one, other), signed, ec.ECDSA(_HASHES[algorithm[2:]]))
-
-    return verify
-
-
-def _ed25519(key: Ed25519PublicKey) -> Verify:
-    def verify(algorithm: str, signature: bytes, signed: bytes) -> None:
-        key.verify(signature, signed)
-
-    return verify
+    if (declared := jwk.get("alg")) is not None:
+        allowed = {ED25519 if declared == "Ed25519" else str(declared)}
+        key = replace(key, algorithms=key.algorithms & allowed)
+    return key if key.algorithms else None
 
 
 def _bytes(jwk: Mapping[str, object], name: str) -> bytes:
