@@ -2,8 +2,8 @@
 
 A key decides by its type and its `alg` which algorithms count, never a token (contract 14.7).
 
-PyJWT is not used here, because importing it costs each worker about 2 MB and blocks its first
-request with a token, and because its key parser accepts invalid base64.
+PyJWT verifies RSA and ECDSA signatures. Keys are decoded here, because `PyJWK` accepts invalid
+base64 and rejects coordinates without leading zeros.
 """
 
 from collections.abc import Mapping
@@ -11,10 +11,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from smartgw_hosts.protocol.identity import PublicKey, decode64
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -28,8 +26,7 @@ _MAX_RSA_BITS: Final = 8_192
 """A larger key would hold up all other requests."""
 _MAX_KEYS: Final = 32
 
-_HASHES: Final = {"256": hashes.SHA256(), "384": hashes.SHA384(), "512": hashes.SHA512()}
-_RSA_ALGORITHMS: Final = frozenset(f"{kind}{size}" for kind in ("RS", "PS") for size in _HASHES)
+_RSA_ALGORITHMS: Final = frozenset(("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"))
 _CURVES: Final[Mapping[str, tuple[str, ec.EllipticCurve]]] = {
     "P-256": ("ES256", ec.SECP256R1()),
     "P-384": ("ES384", ec.SECP384R1()),
@@ -54,23 +51,14 @@ class IssuerKey:
 
     def verify(self, algorithm: str, signature: bytes, signed: bytes) -> None:
         """Verify a signature with one of `algorithms`. Raises InvalidSignature."""
-        key = self.public_key
-        if isinstance(key, Ed25519PublicKey):
-            return key.verify(signature, signed)
-        digest = _HASHES[algorithm[2:]]
-        if isinstance(key, ec.EllipticCurvePublicKey):
-            # RFC 7518 3.4: the signature is R followed by S, both at their full length.
-            size = key.key_size // 8
-            if len(signature) != 2 * size:
-                raise InvalidSignature
-            der = encode_dss_signature(
-                int.from_bytes(signature[:size], "big"), int.from_bytes(signature[size:], "big")
-            )
-            return key.verify(der, signed, ec.ECDSA(digest))
-        if algorithm.startswith("PS"):
-            pss = padding.PSS(padding.MGF1(digest), digest.digest_size)
-            return key.verify(signature, signed, pss, digest)
-        return key.verify(signature, signed, padding.PKCS1v15(), digest)
+        if isinstance(self.public_key, Ed25519PublicKey):
+            self.public_key.verify(signature, signed)
+            return
+        # PyJWT takes 2 MB, so only a worker that sees such a token imports it.
+        import jwt
+
+        if not jwt.get_algorithm_by_name(algorithm).verify(signed, self.public_key, signature):
+            raise InvalidSignature
 
 
 @dataclass(frozen=True, slots=True)

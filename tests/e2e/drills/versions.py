@@ -41,7 +41,7 @@ from tests.support.raw_peer import entry, write_list
 from tests.support.servers import PATIENCE, Server
 from tests.support.state_stores import BUCKET, NatsCluster
 
-BEFORE = "47dd1977e7b69cf8e468ebf60b650d697199c312"
+BEFORE = "8e8125ba8f0b56028ae0ca06ecfa2c2c10a263da"
 """The version that users upgrade from."""
 CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
