@@ -76,7 +76,7 @@ def run(args: argparse.Namespace) -> int:
                 log = folder / f"{name}.log"
                 ours = command[0] == sys.executable
                 if ours:  # what gateway and sidecar need is imported once, while the bus starts
-                    importlib.import_module("smartgw.app")
+                    importlib.import_module("smartgw.app").feature_classes()
                 children.append(Child(name, command, log, guard, os.environ, imported=ours))
             progress.show("starting ...")
             gateway = ApiEndpoint(files.internal)

@@ -141,7 +141,7 @@ async def _serve(
         on_end(lambda number: spawn(_leave(gateway, number)))
         http = ", ".join((*settings.listen.http, *settings.listen.https))
         _log.info("serving on %s, internal %s", http, settings.listen.internal)
-        await gateway.leaving.ended.wait()
+        await gateway.core.leaving.ended.wait()
     except asyncio.CancelledError:
         _log.info("ending")
     finally:
@@ -154,8 +154,8 @@ async def _leave(gateway: "SmartGateway", number: int) -> None:
     It does not wait for load balancers after Ctrl-C, or if it was never ready.
     """
     _log.info("ending")
-    wait = number == signal.SIGTERM and gateway.readiness().ready
-    await gateway.leaving.begin(wait=wait, final=True)
+    wait = number == signal.SIGTERM and gateway.core.readiness.check().ready
+    await gateway.core.leaving.begin(wait=wait, final=True)
 
 
 async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> None:
@@ -167,4 +167,4 @@ async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> No
         await gateway.reload(await asyncio.to_thread(read))
     except (ConfigError, EnrolmentError, OSError) as error:
         _log.error("the configuration in force stays, for the new one is refused:\n%s", error)
-        gateway.reject(str(error))
+        gateway.core.reloads.reject(str(error))

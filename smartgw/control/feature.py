@@ -1,18 +1,32 @@
 """The interface between the gateway and its features."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import PartFault, ProblemType
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
+from smartgw.control.context import Context
+from smartgw.control.health.problems import CORE_PROBLEMS
 from smartgw.state.kinds import Kind
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from smartgw.base.settings.load import Settings
+    from smartgw.control.api.operations import AccessGuard, Bound
+    from smartgw.control.workers.handover import Taking
+    from smartgw.state.desired import Desired, StateDifference
 
 
 class Feature:
     """A part of the gateway that lives in one folder of `smartgw/features`.
 
-    Every member has a default, so a feature defines only what it needs.
+    Every member has a default, so a feature defines only what it needs. The gateway calls each
+    hook on all features in the order of `app.FEATURES`, and `stop` in reverse order.
+
+    The constructor creates objects and registers callbacks. It must not start anything, because
+    the data plane and the health monitor do not exist until `load`.
     """
 
     kinds: ClassVar[Sequence[Kind[Any]]] = ()
@@ -26,6 +40,58 @@ class Feature:
 
     problems: ClassVar[Sequence[ProblemType]] = ()
     """The problem types that the feature can report."""
+
+    stops_first: ClassVar[bool] = False
+    """Stop before the health monitor and the workers, because the feature's tasks use them."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+
+    @classmethod
+    def addresses(cls, settings: "Settings") -> Sequence[str]:
+        """Return the addresses at which the feature listens on both UDP and TCP."""
+        return ()
+
+    # ---- API ----
+
+    def routes(self) -> "Iterable[Bound]":
+        """Return the API operations for both listeners. Called once, before `load`."""
+        return ()
+
+    def internal_routes(self) -> "Iterable[Bound]":
+        """Return the API operations that only the internal listener serves."""
+        return ()
+
+    def mount(self, application: "web.Application", guard: "AccessGuard") -> None:
+        """Add routes that are not API operations, such as web pages, to the internal listener."""
+
+    # ---- lifecycle ----
+
+    async def load(self) -> None:
+        """Read files and prepare for `apply`, which may be called as soon as all have loaded."""
+
+    async def start(self) -> None:
+        """Start background work. The state cached on disk, if any, has been applied."""
+
+    def started(self) -> None:
+        """React to all workers running."""
+
+    def apply(self, state: "Desired", changed: "StateDifference") -> None:
+        """Apply a change of the shared state."""
+
+    async def wait_applied(self) -> None:
+        """Wait until the last `apply` has taken effect. The gateway then acknowledges it."""
+
+    def prepare_reload(self, settings: "Settings") -> None:
+        """Read the files that new settings name. An exception rejects the reload."""
+
+    async def reload(self) -> None:
+        """Apply the new `context.settings`."""
+
+    async def stop(self) -> None:
+        """Release everything. Also called after a failed start, possibly without `load`."""
+
+    # ---- health ----
 
     def faults(self) -> Iterable[PartFault]:
         """Return what is wrong now. This must be cheap, because `/readyz` calls it too."""
@@ -46,3 +112,32 @@ class Feature:
     def metrics(self) -> Iterable[Family]:
         """Return the feature's metrics for `/metrics`."""
         return ()
+
+    # ---- readiness and handover (contract 11.1, 11.3) ----
+
+    def missing(self) -> Sequence[str]:
+        """Return the reasons why the gateway is not ready for traffic yet."""
+        return ()
+
+    def can_take_over(self) -> bool:
+        """Return whether the feature can serve what the previous generation serves."""
+        return True
+
+    def handover_state(self) -> Mapping[str, Any]:
+        """Return JSON fields for the next generation, which finds them in `Taking.state`."""
+        return {}
+
+    async def take_over(self, taking: "Taking") -> None:
+        """Prepare to replace the previous generation. Raise HandoverFailed to leave it running."""
+
+    async def release_sockets(self) -> None:
+        """Stop serving clients, because the next generation serves them now."""
+
+    async def release_files(self) -> None:
+        """Write pending changes and unlock files, which the next generation takes over."""
+
+
+def problem_types(features: Iterable[Feature | type[Feature]]) -> list[ProblemType]:
+    """Return the problem types of the core and of these features, sorted by id."""
+    declared = (problem for feature in features for problem in feature.problems)
+    return sorted((*CORE_PROBLEMS, *declared), key=lambda problem: problem.id)

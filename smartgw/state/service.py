@@ -207,10 +207,6 @@ class SharedState(FollowedState):
         await self.store.stop()
         await self._bus.stop()
 
-    def reload(self, settings: Settings) -> None:
-        """Apply changed base domains and gateway hostnames to new claims."""
-        self.store.reserved = reserved(settings)
-
     @property
     def loaded(self) -> bool:
         """Whether the bucket was read, or the bus has no JetStream."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.app import SmartGateway
+from smartgw.control.handover import Handover
 from smartgw.control.workers import handover
 
 _HOOKS = {
@@ -24,8 +25,8 @@ _HOOKS = {
     "negotiate": (handover.Offer, "_negotiate"),
     "read": (handover, "_exactly"),
     "receive": (handover, "_receive"),
-    "release_sockets": (SmartGateway, "release_sockets"),
-    "release_files": (SmartGateway, "release_files"),
+    "release_sockets": (Handover, "release_sockets"),
+    "release_files": (Handover, "release_files"),
 }
 TAKE_SENT = "take sent"
 NEW_STEPS = (

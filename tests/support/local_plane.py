@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from smartgw.app import DATA_MODULES
+from smartgw.app import feature_classes
 from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
 from smartgw.control.workers.data_plane import DataPlane
@@ -62,7 +62,8 @@ async def until(condition: Callable[[], object]) -> None:
 def data_plane(settings: Settings, listening: socket.socket) -> DataPlane:
     """Return a data plane in this process, with all features and one HTTP listener."""
     listeners = [ListeningSocket(HTTP, "", listening)]
-    return DataPlane(settings, listeners, ProcessConfig(modules=DATA_MODULES))
+    modules = tuple(feature.data for feature in feature_classes() if feature.data)
+    return DataPlane(settings, listeners, ProcessConfig(modules=modules))
 
 
 def register_apps(plane: DataPlane, desired: Desired, difference: StateDifference) -> None:

@@ -167,7 +167,7 @@ def main() -> None:
     from smartgw.commands.demo import forks
 
     assert uvloop
-    assert smartgw.app
+    assert smartgw.app.feature_classes()
     assert smartgw.commands.demo.app
     assert smartgw.commands.demo.main
     assert smartgw.commands.serve

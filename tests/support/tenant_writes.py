@@ -31,6 +31,7 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.trust import Trust
+from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.data.split import SideChooser, TrialTable
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import ActRefused, RolloutMachine
@@ -87,13 +88,19 @@ class TenantWrites:
         view: Any = SimpleNamespace(
             durable=self.store,
             settings=self._proxy.settings,
-            hosts=lambda: (),
-            domains=None,
-            reserved=Reserved(),
+            audit=Audit("off", "gw", "c1"),
+            feature=lambda _: SimpleNamespace(
+                known=SimpleNamespace(all=tuple), watcher=lambda: None
+            ),
             watch=SimpleNamespace(report_now=lambda: None),
-            rollouts=SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None),
         )
-        api = ApplyApi(view, Audit("off", "gw", "c1"), Deletions(view), zones=cast("Any", None))
+        rollouts: Any = SimpleNamespace(hearing=_OneGatewayHearing(GATEWAY, 0.0), lease=None)
+        api = ApplyApi(
+            view,
+            Deletions(view),
+            zones=cast("Any", None),
+            rollouts=RolloutsApi(view, lambda: rollouts),
+        )
         (_, self._apply), (_, self._roll_back) = api.bounds
         self._watcher = DomainWatcher(
             self.store,

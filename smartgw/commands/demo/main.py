@@ -131,7 +131,7 @@ class Running:
             ):
                 self.stores[name] = self._child(cluster, name, command)
         # While they start: what gateways and hosts need is imported once for all of them.
-        importlib.import_module("smartgw.app")
+        importlib.import_module("smartgw.app").feature_classes()
         importlib.import_module("smartgw.commands.demo.app")
         logs = [child.log for child in self.stores.values()]
         self._wait(signals, lambda: all(_SERVES.search(log.read_bytes()) for log in logs))

@@ -10,7 +10,7 @@ from smartgw.control.api import models
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import About, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import Presence
 from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
 
@@ -36,15 +36,15 @@ Read = Callable[[ReadCall], Awaitable[Reply]]
 class Relay:
     """Sends operations to other gateways, and runs the operations that they send."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._reads: dict[str, tuple[Operation, Read]] = {}
 
     @property
     def own_name(self) -> str:
         """This gateway, as `cluster/gateway`."""
-        own = self._gateway.status()["gateway"]
-        return f"{own['cluster']}/{own['id']}"
+        settings = self._gateway.settings
+        return f"{settings.cluster}/{settings.gateway}"
 
     def offer(self, operation: Operation, read: Read) -> None:
         """Let other gateways run `read` under the name of an operation."""

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Bound, Call, Reply
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.sync.models import MAX_WAIT
 from smartgw.state.disk.bundle import GENERATION_FIELD
 from smartgw.state.interface import AUTHORSHIP, Authorship
@@ -27,7 +27,7 @@ so a frozen worker or very large rules must not hold up the response."""
 class Waits:
     """Wraps the operations that write the shared state."""
 
-    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+    def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
         self._audit = audit
         self._followed: set[asyncio.Task[None]] = set()
@@ -58,7 +58,7 @@ class Waits:
                 # Whoever sends a request to this gateway next expects the change to apply.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(ROUTING_TIMEOUT):
-                        await self._gateway.routing_updated()
+                        await self._gateway.data_plane.in_force()
                 return reply
             answers = await self._gateway.watch.answers(
                 generation, seconds, by.standing, by.tenants

@@ -21,7 +21,8 @@ from smartgw.base.telemetry.traffic_counts import median_ms
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
+from smartgw.control.feature import problem_types
 from smartgw.control.health import models
 from smartgw.control.health.heartbeat import SharedProblem
 from smartgw.control.health.status import app_families, call_families
@@ -95,7 +96,7 @@ class Observed:
 
     def __init__(
         self,
-        gateway: GatewayView,
+        gateway: Context,
         relay: Relay,
         more: Callable[[], Iterable[Family]] = tuple,
     ) -> None:
@@ -109,12 +110,12 @@ class Observed:
         self.control: tuple[Bound, ...] = (relay.bind(STATUS, self._status),)
 
     async def _readyz(self, call: Call) -> Reply:
-        readiness = self._gateway.readiness()
+        readiness = self._gateway.readiness.check()
         return Reply(asdict(readiness), 200 if readiness.ready else 503)
 
     async def _metrics(self, call: Call) -> web.Response:
-        await self._gateway.refresh()
-        families = [*self._common_families(), *self._gateway.metrics(), *self._more()]
+        await self._gateway.data_plane.refresh()
+        families = [*self._common_families(), *self._gateway.health.metrics(), *self._more()]
         return web.Response(
             body=metrics.render(families).encode("utf-8"),
             headers={"Content-Type": metrics.CONTENT_TYPE},
@@ -140,8 +141,8 @@ class Observed:
 
     async def status(self) -> dict[str, Any]:
         """Return the status of this gateway as JSON values."""
-        await self._gateway.refresh()
-        hosts = self._gateway.hosts()
+        await self._gateway.data_plane.refresh()
+        hosts = self._gateway.health.hosts()
         states: Counter[str] = Counter()
         apps: dict[str, Counter[str]] = {}
         for number, host in enumerate(hosts):
@@ -153,8 +154,8 @@ class Observed:
         shown = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
         return {
             "time": rfc3339(time.time()),
-            **self._gateway.status(),
-            "readiness": asdict(self._gateway.readiness()),
+            **self._gateway.health.status(),
+            "readiness": asdict(self._gateway.readiness.check()),
             "hosts": {"total": len(hosts), "by_state": dict(states)},
             "apps": {
                 "total": len(apps),
@@ -163,12 +164,12 @@ class Observed:
         }
 
     def _common_families(self) -> Iterable[Family]:
-        readiness = self._gateway.readiness()
+        readiness = self._gateway.readiness.check()
         yield metrics.gauge(
             "smartgw_ready", "1 when the gateway is ready for traffic.", int(readiness.ready)
         )
         states = {"provisional": 0, "healthy": 0, "unhealthy": 0, "drained": 0}
-        for host in self._gateway.hosts():
+        for host in self._gateway.health.hosts():
             states[str(host.state)] += 1
         yield metrics.by_label(
             name="smartgw_hosts", help="Hosts by state.", label="state", values=states, kind="gauge"
@@ -253,7 +254,7 @@ REQUESTS = Operation(
 class ProblemsApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, relay: Relay) -> None:
+    def __init__(self, gateway: Context, relay: Relay) -> None:
         self._gateway = gateway
         self.bounds: tuple[Bound, ...] = (
             (PROBLEMS, self._problems),
@@ -295,7 +296,7 @@ class ProblemsApi:
         minute = traffic.minute(app_id)
         return Reply(
             {
-                "gateway": self._gateway.status()["gateway"]["id"],
+                "gateway": self._gateway.settings.gateway,
                 "app_id": app_id,
                 "requests": minute.total().requests,
                 "errors": minute.errors,
@@ -314,7 +315,7 @@ class ProblemsApi:
 
     async def _all_traffic(self, call: Call) -> Reply:
         history = self._gateway.watch.traffic.history.of_gateway()
-        gateway = self._gateway.status()["gateway"]["id"]
+        gateway = self._gateway.settings.gateway
         return Reply({"gateway": gateway, "history": self._steps(history)})
 
     def _steps(self, history: dict[str, Any]) -> dict[str, Any]:
@@ -332,7 +333,9 @@ class ProblemsApi:
     def families(self) -> Iterable[Family]:
         """Yield the metric of this gateway's problems. Others report their own."""
         present = (one.problem for one in self._gateway.watch.courses if one.ended is None)
-        counts = Counter({(one.id, one.severity): 0 for one in self._gateway.problem_types})
+        counts = Counter(
+            {(one.id, one.severity): 0 for one in problem_types(self._gateway.features)}
+        )
         counts.update((problem.id, problem.severity) for problem in present)
         yield Family(
             "smartgw_problems",

@@ -10,7 +10,7 @@ from smartgw.control.api.fields import Model, Time
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import (
     FORGOTTEN,
     MAX_GATEWAYS,
@@ -117,7 +117,7 @@ class InstallationApi:
     """The operation is in `bounds`. `status` returns the body of `GET /api/v3/status`."""
 
     def __init__(
-        self, gateway: GatewayView, relay: Relay, status: Callable[[], Awaitable[dict[str, Any]]]
+        self, gateway: Context, relay: Relay, status: Callable[[], Awaitable[dict[str, Any]]]
     ) -> None:
         self._gateway = gateway
         self._relay = relay

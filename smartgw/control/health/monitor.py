@@ -91,8 +91,11 @@ _log = logging.getLogger(__name__)
 class Watched(Protocol):
     """What the watch reads of the gateway."""
 
-    settings: Settings
-    acceptance: Acceptance
+    @property
+    def settings(self) -> Settings: ...
+
+    @property
+    def acceptance(self) -> Acceptance: ...
 
     def faults(self) -> Iterator[PartFault]:
         """Yield the faults of the gateway's own parts."""

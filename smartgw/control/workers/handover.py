@@ -1,8 +1,8 @@
 """Passes the listening sockets to the next generation (contract 11.1).
 
 The generations talk over a Unix socket. The old one sends its sockets, the ids of its hosts, and
-its tunnel hosts. When the new one has started, it sends `sync` with its processes and gets the
-current tunnel hosts. It sends `take` when it serves. Then the old one closes its listening sockets,
+the state of its features. When the new one has started, it may send `sync` to exchange current
+state. It sends `take` when it serves. Then the old one closes its listening sockets,
 releases its files, sends `done` and drains. Only processes of the same user can take part
 (SO_PEERCRED).
 """
@@ -14,12 +14,11 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 from smartgw.base.os.listeners import Listeners, ListeningSocket
-from smartgw.routing.tunnels import TunnelPlace
 from smartgw_hosts.tasks import end
 
 _HEAD = struct.Struct("!I")
@@ -41,17 +40,14 @@ class HandoverFailed(OSError):
 class OldGeneration(Protocol):
     """What an `Offer` needs of the running gateway."""
 
-    def routed_hosts(self) -> Sequence[str]:
-        """Return the ids of the announced hosts that are healthy."""
+    on_sync: Callable[[Mapping[str, Any]], Mapping[str, Any]]
+    """Returns the answer to `Taking.sync`."""
 
-    def tunnel_hosts(self) -> Sequence[object]:
-        """Return the hosts that have tunnels, as JSON."""
+    def state(self) -> Mapping[str, Any]:
+        """Return the JSON fields for `Taking.state`. `hosts` has the ids of the healthy hosts."""
 
-    def has_directory(self) -> bool:
-        """Return whether a directory of clusters has been read."""
-
-    async def release_sockets(self, successors: Sequence[TunnelPlace]) -> None:
-        """Stop accepting, close every listening socket, and send tunnel hosts to `successors`."""
+    async def release_sockets(self) -> None:
+        """Stop accepting, and close every listening socket."""
 
     async def release_files(self) -> None:
         """Write pending changes to disk, and release the locks on the state files."""
@@ -127,13 +123,13 @@ class Offer:
                     _log.warning("handover: refused a process of another user")
                     continue
                 try:
-                    successors = await self._negotiate(peer)
+                    await self._negotiate(peer)
                 except (OSError, ValueError, LookupError, TypeError) as error:
                     self._gateway.handover_aborted()
                     _log.warning("handover: the next generation is gone (%s); going on", error)
                     continue
                 self._taken = True
-                await self._gateway.release_sockets(successors)
+                await self._gateway.release_sockets()
                 # If the new generation dies now, the next start must find the addresses free and
                 # no offer that nobody answers.
                 self._withdraw()
@@ -142,11 +138,8 @@ class Offer:
                     await loop.sock_sendall(peer, _DONE)
                 return
 
-    async def _negotiate(self, peer: socket.socket) -> list[TunnelPlace]:
+    async def _negotiate(self, peer: socket.socket) -> None:
         """Send the sockets, and wait until the new generation serves.
-
-        Returns:
-            The processes of the new generation that need tunnels.
 
         Raises:
             OSError: the new generation ended first.
@@ -158,10 +151,8 @@ class Offer:
         body = json.dumps(
             {
                 "listeners": [[listener.name, listener.address] for listener in listeners],
-                "hosts": list(self._gateway.routed_hosts()),
-                "dialled": self._gateway.tunnel_hosts(),
                 "sync": True,
-                "directory": self._gateway.has_directory(),
+                **self._gateway.state(),
             }
         ).encode()
         fds = [listener.socket.fileno() for listener in listeners]
@@ -169,55 +160,43 @@ class Offer:
         async with asyncio.timeout(_TIMEOUT):
             await loop.sock_sendall(peer, body)
         _log.info("handover: the next generation is starting")
-        successors: list[TunnelPlace] = []
         # Its own bound is the limit of this wait; it ends when that process does.
         command = await _exactly(peer, len(_TAKE))
         if command == _SYNC:
-            places = (await _receive(peer))["places"]
-            successors = [TunnelPlace(str(place_id), str(url)) for place_id, url in places]
+            answer = self._gateway.on_sync(await _receive(peer))
             # If this process stalled, the new one has given up on the answer and sent `take`.
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(_TIMEOUT):
-                    await loop.sock_sendall(peer, _frame({"dialled": self._gateway.tunnel_hosts()}))
+                    await loop.sock_sendall(peer, _frame(answer))
             command = await _exactly(peer, len(_TAKE))
         if command != _TAKE:
             raise ConnectionAbortedError("it ended before it served")
-        return successors
 
 
 class Taking:
     """The new generation's side, with the received sockets."""
 
     def __init__(
-        self,
-        sock: socket.socket,
-        listeners: Sequence[ListeningSocket],
-        hosts: Sequence[str],
-        dialled: Sequence[object],
-        *,
-        can_sync: bool,
-        has_directory: bool,
+        self, sock: socket.socket, listeners: Sequence[ListeningSocket], state: dict[str, Any]
     ) -> None:
         self._socket = sock
-        self._can_sync = can_sync
         self.listeners = tuple(listeners)
-        self.hosts = frozenset(hosts)
-        self.dialled = dialled
-        self.has_directory = has_directory
+        self.state = state
+        self.hosts = frozenset(map(str, state["hosts"]))
 
-    async def sync(self, places: Sequence[TunnelPlace]) -> None:
-        """Name the processes that need tunnels, and update `dialled`.
+    async def sync(self, fields: Mapping[str, Any]) -> None:
+        """Send JSON fields to the old generation, and update `state` with its answer. Call it once.
 
-        Tunnel hosts may have joined or left while this generation was starting. If the old
-        generation does not answer, its first list stays in use.
+        The state may have changed while this generation was starting. If the old generation does
+        not answer, its first state stays in use.
         """
-        if not self._can_sync:
+        if self.state.get("sync") is not True:
             return
-        request = _frame({"places": [[place.place_id, place.url] for place in places]})
+        request = _frame(fields)
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await asyncio.get_running_loop().sock_sendall(self._socket, _SYNC + request)
-                self.dialled = (await _receive(self._socket))["dialled"]
+                self.state.update(await _receive(self._socket))
         except (OSError, ValueError, LookupError, TypeError) as error:
             _log.warning("handover: the old generation did not list its tunnel hosts: %r", error)
 
@@ -276,16 +255,7 @@ async def _ask_once(path: str) -> Taking | None:
                 ListeningSocket(str(name), str(address), listening)
                 for (name, address), listening in zip(said["listeners"], received, strict=True)
             ]
-            hosts = [str(host) for host in said["hosts"]]
-            dialled = said.get("dialled", [])
-            taking = Taking(
-                sock,
-                listeners,
-                hosts,
-                dialled,
-                can_sync=said.get("sync") is True,
-                has_directory=said.get("directory") is True,
-            )
+            taking = Taking(sock, listeners, said)
         except ConnectionResetError:
             raise
         except (OSError, ValueError, LookupError, TypeError) as error:

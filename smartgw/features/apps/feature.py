@@ -1,8 +1,17 @@
 """Connects the apps feature to the gateway."""
 
+from collections.abc import Awaitable, Callable, Iterable
+
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.api.apps import Control
+from smartgw.features.apps.api.explain import Explain
+from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.problems import CATALOG_BYPASSED
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.state.desired import Desired, StateDifference
 
 
 class AppsFeature(Feature):
@@ -11,3 +20,37 @@ class AppsFeature(Feature):
     kinds = KINDS
 
     problems = (CATALOG_BYPASSED,)
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.deletion_checks: list[Callable[[str], Awaitable[None]]] = []
+        """Each is called with the id of an app, and raises ApiError if it must not be deleted."""
+        self.deletion_hooks: list[Callable[[str], Awaitable[None]]] = []
+        """Each removes what belongs to an app, after all checks have allowed its deletion."""
+        self.explain_hostname: Callable[[str], list[dict[str, str]]] = lambda hostname: []
+        """Returns further steps for the explanation of a hostname that no app serves."""
+
+    def routes(self) -> Iterable[Bound]:
+        context = self.context
+        yield from Control(
+            durable=lambda: context.durable,
+            audit=context.audit,
+            base_domains=lambda: context.settings.base_domains,
+            before_deletion=self._before_deletion,
+            dialled=context.feature(HostsFeature).tunnel_address,
+        ).bounds
+        yield from RulesApi(
+            lambda: context.durable, context.audit, lambda: context.settings.plugins.dir
+        ).bounds
+        yield from Explain(context, context.api.relay, self.explain_hostname).bounds
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        # An empty change counts too: the data plane serves no app before the first call.
+        if changed.apps or not changed.zones:
+            self.context.data_plane.register(
+                state.update, lambda: state.whole().apps, changed.apps, changed.linked_apps
+            )
+
+    async def _before_deletion(self, app_id: str) -> None:
+        for hook in (*self.deletion_checks, *self.deletion_hooks):
+            await hook(app_id)

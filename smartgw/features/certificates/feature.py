@@ -1,8 +1,25 @@
 """Connects the certificates feature to the gateway."""
 
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from smartgw.base.vault import make_vault
+from smartgw.control.api.operations import Bound
 from smartgw.control.feature import Feature
+from smartgw.features.certificates.api import CertificateControl
+from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.probes.feature import ProbesFeature
+from smartgw.state.desired import Desired, StateDifference
+
+if TYPE_CHECKING:
+    from smartgw.features.certificates.wiring import OrderedCertificates
+    from smartgw_certs.pending import PendingOrder
 
 
 class CertificatesFeature(Feature):
@@ -10,3 +27,76 @@ class CertificatesFeature(Feature):
 
     data = "smartgw.features.certificates.data.extension"
     problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)
+
+    service: "OrderedCertificates | None" = None
+    """None unless the settings name an ACME directory and an HTTPS listener."""
+
+    def routes(self) -> Iterable[Bound]:
+        return CertificateControl(lambda: self.service, self.context.audit).bounds
+
+    async def load(self) -> None:
+        if self._enabled:
+            self.service = self._make_service()
+
+    async def start(self) -> None:
+        if self.service is not None:
+            await self.service.start()
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        if self.service is not None:
+            self.service.follow(state, changed)
+
+    async def reload(self) -> None:
+        """Start, reconfigure or stop ordering. Existing certificates stay in use."""
+        if not self._enabled:
+            await self.stop()
+        elif self.service is not None:
+            self.service.scheduler.configure()
+        elif (state := self.context.desired) is not None:
+            await self.load()
+            self.apply(state, state.whole())
+            await self.start()
+
+    async def release_files(self) -> None:
+        if self.service is not None:
+            await self.service.hand_over()
+
+    async def stop(self) -> None:
+        # Cleared first, because the API reports the status while the service stops.
+        service = self.service
+        self.service = None
+        if service is not None:
+            await service.stop()
+
+    @property
+    def _enabled(self) -> bool:
+        settings = self.context.settings
+        return bool(settings.listen.https and settings.section(CertsConfig).authorities)
+
+    def _make_service(self) -> "OrderedCertificates":
+        # Imported late, because the `acme` package takes a lot of memory.
+        from smartgw.features.certificates.wiring import OrderedCertificates
+
+        context = self.context
+        vault = make_vault(context.settings)
+        shared = context.shared
+        served = context.data_plane.local.listeners.certificates
+        assert served is not None, "the settings name an HTTPS listener"
+        assert vault is not None, "the settings name a key"
+        assert shared is not None, "the settings name a bucket"
+        return OrderedCertificates(
+            settings=lambda: context.settings,
+            vault=vault,
+            make_bus=partial(context.connect, "certificates"),
+            nameserver=lambda: context.feature(DnsFeature).nameserver,
+            desired=lambda: shared.source.desired,
+            brought=lambda: served.from_files,
+            serve=self._serve,
+            shown=partial(context.data_plane.delivered, ORDERS),
+        )
+
+    def _serve(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
+        self.context.data_plane.publish(RECORDS_FILE, records)
+        self.context.data_plane.publish(ORDERS, changes)
+        if (probes := self.context.feature(ProbesFeature).service) is not None:
+            probes.ordered(changes)

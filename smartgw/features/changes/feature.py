@@ -1,7 +1,34 @@
 """Connects the changes feature to the gateway."""
 
+from collections.abc import Iterable
+
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.changes.api.apply import ApplyApi
+from smartgw.features.changes.api.deletions import Deletions
+from smartgw.features.changes.api.gateways import GatewaysApi
+from smartgw.features.changes.api.history import ChangesApi
+from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.rollouts.feature import RolloutsFeature
 
 
 class ChangesFeature(Feature):
     """Declarative changes: apply, diff, history and rollback."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.gateways = GatewaysApi(context)
+        self._deletions = Deletions(context)
+        context.feature(AppsFeature).deletion_checks.append(self._deletions.check_app)
+
+    def routes(self) -> Iterable[Bound]:
+        context = self.context
+        apply = ApplyApi(
+            context,
+            self._deletions,
+            zones=context.feature(DnsFeature).zones_api,
+            rollouts=context.feature(RolloutsFeature).api,
+        )
+        return (*ChangesApi(context).bounds, *apply.bounds, *self.gateways.bounds)

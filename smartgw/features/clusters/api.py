@@ -17,7 +17,7 @@ from smartgw.control.api.fields import Time as Time
 from smartgw.control.api.fields import unix_of as unix_of
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError, parameter
-from smartgw.control.gateway_view import GatewayView
+from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import Mode
 from smartgw_hosts.ownership.clusters import PATH, ClusterList
 from smartgw_hosts.protocol.ids import check_app_id
@@ -97,14 +97,14 @@ OWNER = Operation(
 class ClustersApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
-        self._gateway = gateway
+    def __init__(self, directory: DirectoryFollower) -> None:
+        self._directory = directory
         self._made: tuple[ClusterList, bytes] | None = None
         self.bounds: tuple[Bound, ...] = ((CLUSTERS, self._clusters), (OWNER, self._owner))
 
     async def _clusters(self, call: Call) -> web.Response:
-        directory = self._gateway.directory
-        if directory is None or directory.view.mode is Mode.NONE:
+        directory = self._directory
+        if directory.view.mode is Mode.NONE:
             message = "this gateway has no directory of clusters; it serves one alone"
             raise ApiError(404, "no_directory", message)
         clusters, age = directory.view.clusters, directory.confirmed_ago
@@ -119,13 +119,12 @@ class ClustersApi:
     async def _owner(self, call: Call) -> Reply:
         query: OwnerOf = call.query
         app_id = parameter(check_app_id, query.app, "app")
-        directory = self._gateway.directory
-        view = None if directory is None else directory.view
+        view = self._directory.view
         return Reply(
             Owner(
                 app_id=app_id,
-                owner=None if view is None else view.owner(app_id),
-                epoch=None if view is None else view.epoch,
-                mode="none" if view is None else view.mode.value,
+                owner=view.owner(app_id),
+                epoch=view.epoch,
+                mode=view.mode.value,
             )
         )

@@ -35,11 +35,12 @@ from smartgw.control.api.resources import first_rows
 from smartgw.control.api.responses import ApiError, add_fields, json_response, or_error, rfc3339
 from smartgw.control.api.rights import allow
 from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.apps.api.models import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
 from smartgw.features.hosts.api.hosts import desired_of, host_json
 from smartgw.features.hosts.api.models import HostFull
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw_hosts.registry.records import HostRecord
 
 _TYPES: Final = {
@@ -246,7 +247,7 @@ CLUSTER_ROWS = Operation(
 class OverviewApi:
     """The tables of the page. The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self.bounds: tuple[Bound, ...] = (
             (APP_ROWS, self._apps),
@@ -262,10 +263,9 @@ class OverviewApi:
             if problem.kind == SubjectKind.APP and problem.ended is None:
                 # The most urgent ones come first.
                 wrong.setdefault(problem.name, problem.severity)
-        view = None if gateway.directory is None else gateway.directory.view
         table = AppTable(
             desired=desired_of(gateway),
-            owner=(lambda app_id: None) if view is None else view.owner,
+            owner=gateway.view.owner,
             hosts=gateway.watch.hosts,
             traffic=gateway.watch.traffic,
             wrong=wrong,
@@ -277,8 +277,9 @@ class OverviewApi:
     async def _hosts(self, call: Call) -> Reply:
         asked: HostTablePart = call.query
         table = HostTable(self._gateway.watch.traffic)
-        hosts = (one for one in self._gateway.hosts() if asked.app in ("", *one.apps))
-        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
+        feature = self._gateway.feature(HostsFeature)
+        hosts = (one for one in feature.known.all() if asked.app in ("", *one.apps))
+        now, dialled = time.monotonic(), feature.dialled
         offset, desired = time.time() - now, desired_of(self._gateway)
 
         def row(host: HostRecord) -> dict[str, Any]:
@@ -288,11 +289,10 @@ class OverviewApi:
 
     async def _clusters(self, call: Call) -> Reply:
         gateway = self._gateway
-        watch, readiness = gateway.watch, gateway.readiness()
+        watch, readiness = gateway.watch, gateway.readiness.check()
         reports = watch.gateways()
         own = reports[0][0]
-        view = None if gateway.directory is None else gateway.directory.view
-        listed = () if view is None or view.clusters is None else view.clusters.clusters
+        listed = () if gateway.view.clusters is None else gateway.view.clusters.clusters
         gateways = [
             {
                 "gateway": report.gateway,

@@ -1,6 +1,14 @@
 """Connects the dns feature to the gateway."""
 
+from collections.abc import Iterable, Sequence
+
+from smartgw.base.identity import identity_of
+from smartgw.base.settings.load import Settings
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.dns.api.resolve import Resolve
+from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.problems import (
     DS_MISMATCH,
     GATEWAY_CLOCK,
@@ -11,6 +19,9 @@ from smartgw.features.dns.problems import (
     ZONES_LOADING,
 )
 from smartgw.features.dns.records import KINDS
+from smartgw.features.dns.service import Nameserver
+from smartgw.features.dns.settings import DnsConfig
+from smartgw.state.desired import Desired, StateDifference
 
 
 class DnsFeature(Feature):
@@ -27,3 +38,38 @@ class DnsFeature(Feature):
         ZONES_LOADING,
         ZONE_REJECTED,
     )
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.nameserver = Nameserver(
+            context.settings, context.listeners.dns, context.durable, identity_of(context.settings)
+        )
+        self.zones_api = ZonesApi(
+            lambda: self.nameserver, context.audit, lambda: context.settings.base_domains
+        )
+
+    @classmethod
+    def addresses(cls, settings: Settings) -> Sequence[str]:
+        return settings.section(DnsConfig).listen
+
+    def routes(self) -> Iterable[Bound]:
+        resolve = Resolve(lambda: self.nameserver, self.context.api.metering)
+        return (*resolve.bounds, *self.zones_api.bounds)
+
+    async def load(self) -> None:
+        self.nameserver.zones.start()
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        self.nameserver.follow(state, changed.zones)
+
+    async def wait_applied(self) -> None:
+        await self.nameserver.zones.in_force()
+
+    def can_take_over(self) -> bool:
+        return self.nameserver.known
+
+    async def release_sockets(self) -> None:
+        await self.nameserver.release()
+
+    async def stop(self) -> None:
+        await self.nameserver.stop()

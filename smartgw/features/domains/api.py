@@ -6,7 +6,7 @@ import asyncio
 import base64
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from smartgw.control.api import models
-from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -36,7 +35,7 @@ from smartgw.control.api.resources import (
     updated_at,
 )
 from smartgw.control.api.responses import ApiError, rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
@@ -56,6 +55,7 @@ from smartgw.proxy.auth.jwt import Role
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
 from smartgw.state.kinds import Record
+from smartgw.state.service import reserved
 from smartgw_hosts.protocol.ids import check_app_id
 
 if TYPE_CHECKING:
@@ -146,12 +146,18 @@ class Domains:
     signed-in sessions may call, too: none without a `metering` to charge them.
     """
 
-    def __init__(self, gateway: GatewayView, audit: Audit, metering: Metering | None) -> None:
+    def __init__(
+        self,
+        gateway: Context,
+        watcher: "Callable[[], DomainWatcher | None]",
+        metering: Metering | None,
+    ) -> None:
         self._gateway = gateway
-        self._audit = audit
+        self._watcher = watcher
+        self._audit = gateway.audit
         self._records = Records(
             durable=lambda: gateway.durable,
-            audit=audit,
+            audit=gateway.audit,
             kind=DOMAINS,
             name="domain",
             shown=self._json,
@@ -320,7 +326,7 @@ class Domains:
         """Delete the claims of an app before the app, so that a later app with the same id has
         none.
         """
-        watcher = self._gateway.domains
+        watcher = self._watcher()
         if watcher is not None:
             try:
                 await watcher.release(app_id)
@@ -329,7 +335,7 @@ class Domains:
 
     def explain(self, hostname: str) -> list[dict[str, str]]:
         """Return the claims for an unknown hostname, and what each of them lacks."""
-        watcher, durable = self._gateway.domains, self._gateway.durable
+        watcher, durable = self._watcher(), self._gateway.durable
         if watcher is None or durable is None:
             return []
         found: list[dict[str, str]] = []
@@ -346,7 +352,7 @@ class Domains:
     # ---- steps ----
 
     def _known(self) -> "tuple[DomainWatcher, DurableState]":
-        watcher, durable = self._gateway.domains, self._gateway.durable
+        watcher, durable = self._watcher(), self._gateway.durable
         if watcher is None or durable is None:
             raise no_state()
         if durable.age is None:
@@ -367,7 +373,9 @@ class Domains:
             raise ApiError(400, "bad_parameter", str(error), parameter="app_id") from None
         await _read_suffixes()
         try:
-            domain = canonical_domain(call.path["domain"], self._gateway.reserved, is_public_suffix)
+            domain = canonical_domain(
+                call.path["domain"], reserved(self._gateway.settings), is_public_suffix
+            )
         except NameRefused as refused:
             more = {"fault": refused.fault.value}
             raise ApiError(400, "bad_domain", str(refused), parameter="domain", more=more) from None
@@ -376,7 +384,7 @@ class Domains:
     def _json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
         claim = stored.record
         assert isinstance(claim, DomainClaim)
-        watcher = self._gateway.domains
+        watcher = self._watcher()
         zone = claim.zone or registered(proven_at(claim.domain))
         base = self._gateway.settings.base_domains[0]
         records = hints.expected(claim.domain, claim.app_id, claim.token, base, zone)
@@ -452,7 +460,7 @@ class Domains:
             return "it is proven, but another app has it: ask for it again to hear what stands"
         if claim.state is ClaimState.PROVEN:
             return "it is proven; a service has to map it"
-        watcher = self._gateway.domains
+        watcher = self._watcher()
         need = 1 if watcher is None else watcher.quorum
         if claim.looks and not claim.served and len(claim.looks) < need:
             return (

@@ -1,8 +1,25 @@
 """Connects the domains feature to the gateway."""
 
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from smartgw.base.settings.load import split_host_port
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.domains.api import Domains
 from smartgw.features.domains.problems import DOMAIN_UNPROVEN
 from smartgw.features.domains.records import KINDS
+from smartgw.features.domains.settings import DomainsConfig
+from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.service import reserved
+from smartgw_hosts.protocol import addresses
+
+if TYPE_CHECKING:
+    from smartgw.features.domains.service import DomainWatcher
 
 
 class DomainsFeature(Feature):
@@ -11,3 +28,57 @@ class DomainsFeature(Feature):
     kinds = KINDS
 
     problems = (DOMAIN_UNPROVEN,)
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.running_watcher: DomainWatcher | None = None
+        metering = (
+            context.api.metering if context.settings.section(DomainsConfig).sessions else None
+        )
+        self._api = Domains(context, self.watcher, metering)
+        apps = context.feature(AppsFeature)
+        apps.deletion_hooks.append(self._api.app_deleted)
+        apps.explain_hostname = self._api.explain
+
+    def routes(self) -> Iterable[Bound]:
+        return (*self._api.for_sessions, *self._api.bounds)
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        needed = changed.domains or changed.probers or self.running_watcher is not None
+        if needed and (watcher := self.watcher()) is not None:
+            watcher.follow(state, changed)
+
+    async def stop(self) -> None:
+        if self.running_watcher is not None:
+            await self.running_watcher.stop()
+
+    def watcher(self) -> "DomainWatcher | None":
+        """Return the checker of ownership proofs, created on first use; None without a store."""
+        context = self.context
+        if self.running_watcher is None and context.durable is not None:
+            # Imported late, because most gateways have no custom domain.
+            from smartgw.features.domains.prober import ProofProber
+            from smartgw.features.domains.service import DomainWatcher
+            from smartgw_dns.authority import Authority
+
+            settings = context.settings
+            config = settings.section(DomainsConfig)
+            zones = context.feature(DnsFeature).nameserver.zones
+            public = partial(addresses.public, networks=config.networks)
+            resolvers = [*map(split_host_port, config.resolvers)]
+            prober = ProofProber(
+                Authority(lambda: zones.catalog, resolvers, public),
+                public,
+                lambda: context.settings.base_domains,
+                lambda: reserved(context.settings),
+            )
+
+            def quorum() -> int:
+                known = context.view.clusters
+                several = known is not None and len(known.clusters) > 1
+                return config.clusters or (2 if several else 1)
+
+            self.running_watcher = DomainWatcher(
+                context.durable, prober, settings.cluster, settings.gateway, quorum
+            )
+        return self.running_watcher

@@ -14,7 +14,7 @@ from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.event_log import RecordedPool
 from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import HostRecord, KnownHost, PoolSettings
+from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
 
 LAGGING = 0.25
@@ -79,6 +79,10 @@ class DiscoveryState:
             await self._last_good.stop()
         if self._recording is not None:
             await asyncio.to_thread(self._recording.stop)
+
+    def routed(self) -> list[str]:
+        """Return the ids of the announced hosts that are healthy."""
+        return [one.host_id for one in self.pool.records() if one.state is HostState.HEALTHY]
 
     def serves(self) -> bool:
         """Return whether hosts from before the restart serve, so that the bus is not needed."""

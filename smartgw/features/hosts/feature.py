@@ -1,6 +1,16 @@
 """Connects the hosts feature to the gateway."""
 
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from smartgw.base.settings.load import Settings
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.hosts.api.drain import DrainApi
+from smartgw.features.hosts.api.hosts import HostsApi
+from smartgw.features.hosts.cache import DiscoveryState
+from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     CLOCK_SKEW,
@@ -15,6 +25,14 @@ from smartgw.features.hosts.problems import (
     HOSTS_UNHEARD,
 )
 from smartgw.features.hosts.records import KINDS
+from smartgw.features.hosts.trust import Trust
+from smartgw.features.tunnels.dialled import TunnelledHosts
+from smartgw.proxy.worker import topics
+from smartgw.routing.table import HostUpdate
+from smartgw.routing.tunnels import RETURN_SECONDS
+from smartgw.state.desired import Desired, StateDifference
+from smartgw_hosts.registry.discovery import Discovery
+from smartgw_hosts.registry.records import HostRecord, KnownHost
 
 
 class HostsFeature(Feature):
@@ -35,3 +53,73 @@ class HostsFeature(Feature):
         HOST_NOT_ENROLLED,
         HOST_UNPROVEN,
     )
+
+    tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
+    """Returns the URL at which hosts dial a cluster, and the keys to pin. Set by tunnels."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        settings = context.settings
+        self.state = DiscoveryState(settings, pool_settings(settings))
+        self.dialled = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
+        self.known = KnownHosts(self.state, self.dialled, self._update, self._route)
+        self.trust: Trust | None = None
+        """The enrollments, or None if hosts are trusted on first use."""
+        self._cached: Iterable[KnownHost] = ()
+        context.readiness.hosts = self.state
+
+    def routes(self) -> Iterable[Bound]:
+        hosts = HostsApi(self.context, self.known, self.dialled)
+        return (*hosts.public, *hosts.bounds, *DrainApi(self.context, self.known).bounds)
+
+    async def load(self) -> None:
+        context = self.context
+        settings = context.settings
+        context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
+        if settings.trust.mode == "enrolment":
+            self.trust = Trust(settings.trust.file, settings.cluster, context.readiness.declare)
+        self.known.discovery = Discovery(
+            context.bus,
+            self.state.pool,
+            self.trust,
+            prober=context.data_plane.local.pools,
+            on_update=self.known.announced,
+            degraded=context.nats.degraded,
+        )
+        self._cached = await self.state.load(context.data_plane.local.pools.dialler.hosts)
+
+    async def start(self) -> None:
+        assert self.known.discovery is not None, "not loaded"
+        await self.known.discovery.start(self._cached)
+        self._cached = ()
+        self.state.start(lambda: self.context.readiness.listened)
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        if changed.drains:
+            cluster = self.context.settings.cluster
+            self.known.follow_drains(
+                {one.host_id for one in state.drains() if one.cluster == cluster}
+            )
+
+    def prepare_reload(self, settings: Settings) -> None:
+        if self.trust is not None:
+            self.trust.follow(settings.trust.file)
+
+    async def release_files(self) -> None:
+        await self.state.stop()
+
+    async def stop(self) -> None:
+        if self.known.discovery is not None:
+            await self.known.discovery.stop()
+        await self.state.stop()
+
+    def _update(self, host: HostRecord) -> HostUpdate:
+        return host_update(
+            host, self.known.drained, self.context.data_plane.local.pools.dialler.hosts
+        )
+
+    def _route(
+        self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
+    ) -> None:
+        self.context.data_plane.apply(updates, removed)
+        self.context.watch.hosts.follow(records, removed, time.monotonic())

@@ -57,10 +57,6 @@ class KnownHosts:
         found = self._shown([] if record is None else [record])
         return next((one for one in found if one.host_id == host_id), None)
 
-    def routed(self) -> list[str]:
-        """Return the ids of the announced hosts that are healthy."""
-        return [one.host_id for one in self._pool.records() if one.state is HostState.HEALTHY]
-
     def suspect(self, host_id: str) -> None:
         """Have a host verified again, because a request to it has failed."""
         if self.discovery is not None:

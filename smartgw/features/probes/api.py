@@ -1,5 +1,6 @@
 """The API's operations for the look from outside (contract 16.18)."""
 
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Literal
 
@@ -11,7 +12,6 @@ from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.resources import unavailable
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
 from smartgw.features.probes.data.nonce import PATH
 from smartgw.features.probes.service import Probes
 
@@ -83,8 +83,8 @@ TICKET = Operation(
 class ProbesApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
-        self._gateway = gateway
+    def __init__(self, service: Callable[[], Probes | None]) -> None:
+        self._service = service
         self.bounds: tuple[Bound, ...] = ((LIST, self._list), (TICKET, self._ticket))
 
     async def _list(self, call: Call) -> Reply:
@@ -100,6 +100,6 @@ class ProbesApi:
         return Reply(asdict(await self._probes().ticket(hostname)))
 
     def _probes(self) -> Probes:
-        if self._gateway.probes is None:
+        if (probes := self._service()) is None:
             raise unavailable("the gateway is starting; ask again")
-        return self._gateway.probes
+        return probes

@@ -1,9 +1,33 @@
 """Connects the probes feature to the gateway."""
 
+from collections.abc import Iterable
+
+from smartgw.control.api.operations import Bound
 from smartgw.control.feature import Feature
+from smartgw.features.probes.api import ProbesApi
+from smartgw.features.probes.service import Probes
+from smartgw.state.desired import Desired, StateDifference
 
 
 class ProbesFeature(Feature):
     """Reachability probes for the hostnames of apps."""
 
     data = "smartgw.features.probes.data.extension"
+
+    stops_first = True
+    service: Probes | None = None
+    """None before `load`."""
+
+    def routes(self) -> Iterable[Bound]:
+        return ProbesApi(lambda: self.service).bounds
+
+    async def load(self) -> None:
+        self.service = Probes(self.context, self.context.data_plane)
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        if self.service is not None:
+            self.service.follow(state, changed)
+
+    async def stop(self) -> None:
+        if self.service is not None:
+            await self.service.stop()

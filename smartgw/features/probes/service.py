@@ -9,13 +9,12 @@ import secrets
 import ssl
 import time
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from smartgw.base.identity import identity_of
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.load import split_host_port
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
-from smartgw.control.health.monitor import ProblemWatch
-from smartgw.control.sync.applier import Acceptance
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
@@ -31,7 +30,6 @@ from smartgw.features.probes.findings import (
     result_of,
 )
 from smartgw.features.probes.queue import Probed, ProbeQueue
-from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import domain_of
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import MAX_CHANGE
@@ -50,23 +48,10 @@ _FIRST_SECONDS, _MOST_SECONDS = 5.0, 3600.0
 _log = logging.getLogger(__name__)
 
 
-class ProbingGateway(Protocol):
-    """What is needed of the gateway."""
-
-    settings: Settings
-    acceptance: Acceptance
-
-    @property
-    def watch(self) -> ProblemWatch: ...
-
-    @property
-    def view(self) -> ClusterView: ...
-
-
 class Probes:
     """Create it in its loop, let it `follow` the state in force, and `stop` it."""
 
-    def __init__(self, gateway: ProbingGateway, plane: DataPlane) -> None:
+    def __init__(self, gateway: Context, plane: DataPlane) -> None:
         self._gateway = gateway
         self._plane = plane
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"

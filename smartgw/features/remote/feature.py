@@ -1,10 +1,50 @@
 """Connects the remote feature to the gateway."""
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from smartgw.control.api.operations import Access, Bound, Operation
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.remote.api.bundles import BundlesApi
+from smartgw.features.remote.api.gateways import RegistrationsApi
 from smartgw.features.remote.records import KINDS
+
+if TYPE_CHECKING:
+    from smartgw.features.remote.state import ApartState
+
+_PUBLIC_TAGS = frozenset(("health", "discovery"))
+_INTERNAL_TAGS = _PUBLIC_TAGS | {"gateway", "hosts"}
+
+
+def _is_served(operation: Operation, internal: bool) -> bool:
+    """Return whether a remote gateway has an operation. Its operator can inspect and drain it."""
+    tags = _INTERNAL_TAGS if internal else _PUBLIC_TAGS
+    return operation.tag in tags and operation.access is not Access.GATEWAY
 
 
 class RemoteFeature(Feature):
     """Remote gateways, which follow signed bundles instead of the shared state."""
 
     kinds = KINDS
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._state: ApartState | None = None
+        if context.settings.state.sources:
+            # Imported late, because few gateways are remote.
+            from smartgw.features.remote import state
+
+            context.shared = self._state = state.ApartState(
+                context.settings, context.acceptance, on_loaded=context.readiness.update
+            )
+            context.api.is_served = _is_served
+
+    def routes(self) -> Iterable[Bound]:
+        bundles = BundlesApi(self.context)
+        registrations = RegistrationsApi(self.context, self.context.audit)
+        return (*bundles.for_gateways, *registrations.bounds, *bundles.bounds)
+
+    async def load(self) -> None:
+        if self._state is not None:
+            self.context.watch.on_report.append(self._state.report)

@@ -3,6 +3,7 @@
 import contextlib
 import re
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +11,6 @@ from pydantic import Field
 
 from smartgw.base.rights import Right
 from smartgw.control.api import models
-from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import (
     About,
@@ -24,7 +24,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, rfc3339
 from smartgw.control.api.rights import need, unknown
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import RULE_PARTS
@@ -154,9 +154,10 @@ def _operation(act: str) -> Operation:
 class RolloutsApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+    def __init__(self, gateway: Context, service: Callable[[], Rollouts | None]) -> None:
         self._gateway = gateway
-        self._audit = audit
+        self._service = service
+        self._audit = gateway.audit
         self.bounds: tuple[Bound, ...] = (
             (LIST, self._list),
             (SHOW, self._show),
@@ -333,7 +334,7 @@ class RolloutsApi:
         }
 
     def _parts(self) -> tuple[DurableState, Rollouts]:
-        durable, rollouts = self._gateway.durable, self._gateway.rollouts
+        durable, rollouts = self._gateway.durable, self._service()
         if durable is None or rollouts is None:
             raise no_state()
         return durable, rollouts

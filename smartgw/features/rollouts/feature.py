@@ -1,8 +1,15 @@
 """Connects the rollouts feature to the gateway."""
 
+from collections.abc import Iterable
+
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import KINDS
+from smartgw.features.rollouts.service import Rollouts
+from smartgw.state.desired import Desired, StateDifference
 
 
 class RolloutsFeature(Feature):
@@ -11,3 +18,33 @@ class RolloutsFeature(Feature):
     kinds = KINDS
     data = "smartgw.features.rollouts.data.extension"
     problems = (ROLLOUT_STUCK,)
+
+    stops_first = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.service: Rollouts | None = None
+        """None without a shared state."""
+        self.api = RolloutsApi(context, lambda: self.service)
+
+    def routes(self) -> Iterable[Bound]:
+        return self.api.bounds
+
+    async def load(self) -> None:
+        context = self.context
+        if context.shared is not None:
+            self.service = Rollouts(
+                context, context.data_plane, context.durable, context.audit.event
+            )
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        if self.service is not None:
+            self.service.follow(state, changed)
+
+    async def wait_applied(self) -> None:
+        if self.service is not None:
+            await self.service.in_force()
+
+    async def stop(self) -> None:
+        if self.service is not None:
+            await self.service.stop()

@@ -9,17 +9,15 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from smartgw.base.readiness import Phase
-from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import PartFault, Subject
+from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, named
 from smartgw.control.health.heartbeat import GatewayReport
-from smartgw.control.health.monitor import ProblemWatch
-from smartgw.control.sync.applier import Acceptance
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import RolloutMachine
@@ -30,7 +28,6 @@ from smartgw.features.rollouts.reports import Hearing, report_seconds
 from smartgw.features.rollouts.rollout import Rollout, rollout_in, under_way
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.writes import check_pins, check_required
-from smartgw.proxy.worker.drain import DrainController
 from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import subject_of
@@ -45,17 +42,6 @@ _STALLED_SECONDS: Final = 3.0
 _log = logging.getLogger(__name__)
 
 
-class RollingGateway(Protocol):
-    """What is needed of the gateway."""
-
-    settings: Settings
-    acceptance: Acceptance
-    leaving: DrainController
-
-    @property
-    def watch(self) -> ProblemWatch: ...
-
-
 class Rollouts:
     """Create it in its loop, let it `follow` the state in force, and `stop` it.
 
@@ -64,7 +50,7 @@ class Rollouts:
 
     def __init__(
         self,
-        gateway: RollingGateway,
+        gateway: Context,
         plane: DataPlane,
         store: Store | None,
         audit: Callable[[str, Mapping[str, Any]], None],

@@ -1,6 +1,13 @@
 """Connects the tenants feature to the gateway."""
 
+from collections.abc import Iterable
+
+from smartgw.control.api.operations import Bound
 from smartgw.control.feature import Feature
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.tenants.api.secrets import SecretsApi
+from smartgw.features.tenants.api.tenants import TenantsApi
+from smartgw.features.tenants.checks import tenant_checks
 from smartgw.features.tenants.records import KINDS
 
 
@@ -8,3 +15,16 @@ class TenantsFeature(Feature):
     """Tenants: ownership, quotas, secrets and suspension."""
 
     kinds = KINDS
+
+    def routes(self) -> Iterable[Bound]:
+        context = self.context
+        tenants = TenantsApi(lambda: context.durable, context.audit, context.api.admission)
+        return (*tenants.bounds, *SecretsApi(context, context.audit).bounds)
+
+    async def load(self) -> None:
+        context = self.context
+        if context.durable is not None:
+            hosts = context.feature(HostsFeature)
+            checks = tenant_checks(hosts.known.all, hosts.trust, context.acceptance.has_file)
+            # These run first, so that a forbidden change is refused before it is examined further.
+            context.durable.checks[:0] = checks

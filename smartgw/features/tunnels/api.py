@@ -7,8 +7,9 @@ from pydantic import Field
 
 from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.tunnels.key_rotation import PinState
+from smartgw.features.tunnels.service import HostTunnels
 
 MAX_LISTED: Final = 1000
 
@@ -50,12 +51,13 @@ CLUSTER_KEYS: Final = Operation(
 class ClusterKeysApi:
     """The operation is in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context, tunnels: HostTunnels) -> None:
         self._gateway = gateway
+        self._tunnels = tunnels
         self.bounds: tuple[Bound, ...] = ((CLUSTER_KEYS, self._read),)
 
     async def _read(self, call: Call) -> Reply:
-        tunnels = self._gateway.tunnels
+        tunnels = self._tunnels
         hosts = tunnels.host_pins()
         counts = Counter(host.state for host in hosts)
         pending = [host for host in hosts if host.state is not PinState.READY]

@@ -1,7 +1,21 @@
 """Connects the tunnels feature to the gateway."""
 
+import asyncio
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from smartgw.control.api.operations import Bound
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.control.workers.handover import Taking
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.tunnels.api import ClusterKeysApi
+from smartgw.features.tunnels.data.topics import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
+from smartgw.features.tunnels.service import HostTunnels
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
+from smartgw.state.desired import Desired, StateDifference
 
 
 class TunnelsFeature(Feature):
@@ -9,3 +23,64 @@ class TunnelsFeature(Feature):
 
     data = "smartgw.features.tunnels.data.extension"
     problems = (CLUSTER_KEY_PENDING, TUNNELS_MISSING)
+
+    stops_first = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._hosts = context.feature(HostsFeature)
+        self._successors: Sequence[TunnelPlace] = ()
+        self.service = HostTunnels(
+            context, self._hosts.state, self._hosts.dialled, on_hosts=self._hosts.known.dialled
+        )
+        self._hosts.tunnel_address = self.service.address_of
+        context.handover.on_sync = self._sync
+
+    def routes(self) -> Iterable[Bound]:
+        return ClusterKeysApi(self.context, self.service).bounds
+
+    async def load(self) -> None:
+        self.service.subscribe(self.context.data_plane.handlers)
+
+    def started(self) -> None:
+        self.service.start()
+
+    def apply(self, state: Desired, changed: StateDifference) -> None:
+        if changed.enrolments and self._hosts.trust is not None:
+            self._hosts.trust.enrol(self.service.follow(state))
+
+    async def stop(self) -> None:
+        await self.service.stop()
+
+    def missing(self) -> Sequence[str]:
+        return self.service.waits()
+
+    def handover_state(self) -> Mapping[str, Any]:
+        self._successors = ()
+        return {"dialled": self.service.known()}
+
+    def _sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Remember the processes of the next generation, and return the current tunnel hosts."""
+        self._successors = [TunnelPlace(str(name), str(url)) for name, url in request["places"]]
+        return {"dialled": self.service.known()}
+
+    async def release_sockets(self) -> None:
+        self.service.hand_over(self._successors)
+
+    async def take_over(self, taking: Taking) -> None:
+        """Have every process hold requests for the tunnel hosts that are about to dial."""
+        await taking.sync({"places": [[one.place_id, one.url] for one in self.service.own_places]})
+        expected = taking.state.get("dialled", ())
+        self.service.expect(expected)
+        if not expected:
+            return
+        plane = self.context.data_plane
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HANDOVER_SECONDS / 2):
+                if plane.slots:
+                    await plane.in_force()
+                    await plane.refresh()
+                while plane.filling:
+                    await asyncio.sleep(0.05)
+                    await plane.refresh()
+        plane.broadcast(HANDOVER_BEGAN, None)

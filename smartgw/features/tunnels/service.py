@@ -9,20 +9,22 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Final, NamedTuple, cast
 
 from smartgw.base.client_key import caller_of
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.identity import identity_of
+from smartgw.base.readiness import Phase
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.base.settings.load import split_host_port
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.base.telemetry.problem import PartFault
+from smartgw.control.context import Context
 from smartgw.control.health.events import named
-from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS, GatewayReport
+from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
@@ -34,7 +36,7 @@ from smartgw.features.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
-from smartgw.features.tunnels.data.topics import ADMIT, ENDED, ROUND_TRIPS
+from smartgw.features.tunnels.data.topics import ADMIT, ENDED, PLACES, ROUND_TRIPS
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state
@@ -43,10 +45,8 @@ from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers
-from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.tunnels import (
     HANDOVER_SECONDS,
-    RETURN_SECONDS,
     AdmittedTunnel,
     AskedOpening,
     EndedTunnel,
@@ -54,7 +54,7 @@ from smartgw.routing.tunnels import (
     TunnelPlace,
 )
 from smartgw.state.desired import Desired, Stored
-from smartgw.state.interface import Conflict, DurableState, StateUnavailable
+from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_hosts.protocol.addresses import authority_of
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
@@ -89,46 +89,6 @@ _UNLISTED: Final = (MessageFault.NOT_ENROLLED, MessageFault.WRONG_CLUSTER)
 _log = logging.getLogger(__name__)
 
 
-class TunnelGateway(Protocol):
-    """What this module needs of the gateway."""
-
-    @property
-    def settings(self) -> Settings: ...
-
-    @property
-    def trusting(self) -> bool:
-        """Whether the enrolments are known."""
-
-    @property
-    def view(self) -> ClusterView: ...
-
-    @property
-    def durable(self) -> DurableState | None:
-        """The shared state, None without a store."""
-
-    @property
-    def own_places(self) -> Sequence[TunnelPlace]:
-        """The processes of this gateway that need tunnels."""
-
-    @property
-    def siblings(self) -> Sequence[GatewayReport]:
-        """The last reports of the cluster's other gateways that need tunnels."""
-
-    @property
-    def hears_all(self) -> bool:
-        """Whether all known gateways of the cluster have reported lately."""
-
-    @property
-    def unknown_places(self) -> Sequence[TunnelPlace]:
-        """Where hosts should search for gateways that this one cannot hear."""
-
-    def tell_places(self, places: Sequence[TunnelPlace]) -> None:
-        """Pass the places on to the processes that have tunnels."""
-
-    def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
-        """Apply changed and removed hosts."""
-
-
 class _ReportedPins(NamedTuple):
     """The cluster keys in a host's last handshake. `enrolled`: it was on the enrollment list."""
 
@@ -161,14 +121,27 @@ class _TunnelShares:
 
 
 class HostTunnels:
-    """The tunnels of all processes of this gateway. The pool of `state` knows the enrolments."""
+    """The tunnels of all processes of this gateway.
 
-    def __init__(self, gateway: TunnelGateway, state: DiscoveryState) -> None:
+    Args:
+        state: its pool knows the enrollments.
+        hosts: the table of the hosts that have tunnels, which this object maintains.
+        on_hosts: called with changed hosts and the ids of removed ones.
+    """
+
+    def __init__(
+        self,
+        gateway: Context,
+        state: DiscoveryState,
+        hosts: TunnelledHosts,
+        on_hosts: Callable[[Sequence[HostRecord], Sequence[str]], None],
+    ) -> None:
         settings = gateway.settings
         self._gateway = gateway
         self._state = state
         self._pool = state.pool
-        self.hosts = TunnelledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
+        self.hosts = hosts
+        self._on_hosts = on_hosts
         self._strangers = StrangerLimit(
             settings.section(TunnelsConfig).openings, settings.section(TunnelsConfig).failures
         )
@@ -206,6 +179,15 @@ class HostTunnels:
         await end(self._run)
         await self._verifier.stop()
 
+    @property
+    def own_places(self) -> list[TunnelPlace]:
+        """The processes of this gateway that need tunnels: none once it drains."""
+        gateway = self._gateway
+        if gateway.leaving.phase is not Phase.SERVING:
+            return []
+        url = gateway.settings.section(TunnelsConfig).url or ""
+        return [TunnelPlace(place_id, url) for place_id in gateway.data_plane.places]
+
     # ---- how many hosts should be here (13.6) ----
 
     def _before(self) -> int:
@@ -215,12 +197,12 @@ class HostTunnels:
 
     def _expected(self) -> int:
         """Return how many hosts had tunnels before a restart, or have them elsewhere."""
-        elsewhere = (report.tunnelled for report in self._gateway.siblings)
+        elsewhere = (report.tunnelled for report in self._gateway.watch.siblings())
         return max(self._before(), *elsewhere, 0)
 
     def _counts(self) -> Mapping[str, int]:
         """Return how many hosts have tunnels to each process."""
-        return self.hosts.by_place(place.place_id for place in self._gateway.own_places)
+        return self.hosts.by_place(place.place_id for place in self.own_places)
 
     def waits(self) -> Sequence[str]:
         """Return why a gateway that has just started waits for hosts, if it does."""
@@ -526,9 +508,9 @@ class HostTunnels:
 
     async def _end_enrolments(self) -> None:
         """End the enrolments of ephemeral hosts that have no tunnel to any gateway."""
-        if not self._gateway.hears_all:
+        if not self._gateway.watch.hears_all:
             return  # who is silent may have their tunnels, and no token brings such a host back
-        reports = self._gateway.siblings
+        reports = self._gateway.watch.siblings()
         gone = {one for one in self.idle() if all(one in report.idle for report in reports)}
         for token in list(self._tokens.values()) if gone else ():
             left = token.end(gone)
@@ -541,13 +523,14 @@ class HostTunnels:
     def _trust(self, asked: AskedOpening) -> TunnelTrust:
         gateway = self._gateway
         settings = gateway.settings
+        known = gateway.shared is None or gateway.shared.known
         names = gateway.view.gateway_names.union(
             settings.hostnames, settings.section(TunnelsConfig).names
         )
         return TunnelTrust(
             cluster=settings.cluster,
             names=names | _LOCAL_NAMES if asked.local else names,
-            enrolments=self._enrolments(asked.opening) if gateway.trusting else None,
+            enrolments=self._enrolments(asked.opening) if known else None,
             boots=self.hosts.boots,
             tokens=self._tokens,
             can_store=gateway.durable is not None,
@@ -589,19 +572,19 @@ class HostTunnels:
         self._tell()
 
     def _tell(self) -> None:
-        gateway, own = self._gateway, self._gateway.own_places
-        others = (TunnelPlace(*one) for report in gateway.siblings for one in report.places)
+        gateway, own = self._gateway, self.own_places
+        others = (TunnelPlace(*one) for report in gateway.watch.siblings() for one in report.places)
         # Later they may be gone again, and hosts would keep looking for them.
         successors = self._successors if time.monotonic() < self._successors_until else ()
-        places = (*own, *successors, *others, *gateway.unknown_places)
+        places = (*own, *successors, *others, *gateway.watch.unknown_places())
         if places != self._places:
             self._places = places
-            gateway.tell_places(places)
+            gateway.data_plane.publish(PLACES, places)
         if own:  # a gateway that drains has fewer and fewer
             self._state.keep_tunnelled(max(self.hosts.served, self._before()))
         updates, removed = self.hosts.changes()
         if updates or removed:
-            gateway.dialled(updates, removed)
+            self._on_hosts(updates, removed)
 
     async def _look_on(self) -> None:
         due = 0.0

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.app import SmartGateway
+from smartgw.control.readiness import ReadinessTracker
 from smartgw_hosts import keyfile
 from tests.e2e.drills.handover import drill, parse
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
@@ -190,12 +190,12 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
 
 async def test_a_table_that_fills_has_longer_than_a_lease() -> None:
     """11.1: else the next generation answers 503 for apps that the one before still serves."""
-    plane = SimpleNamespace(filling=True)
+    plane = SimpleNamespace(filling=True, settled=True)
     discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease is over already
-    following: Any = SimpleNamespace(
-        settings=SimpleNamespace(discovery=discovery), _data_plane=plane, _complete=False
+    context: Any = SimpleNamespace(
+        settings=SimpleNamespace(discovery=discovery), data_plane=plane, shared=None
     )
-    waiting = asyncio.create_task(SmartGateway._wait_for(following, ["h1"]))
+    waiting = asyncio.create_task(ReadinessTracker(context).wait_for(["h1"]))
     await asyncio.sleep(0)
     assert not waiting.done()
     plane.filling = False

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from infra.release import __main__ as release
-from smartgw.app import PROBLEM_TYPES
+from smartgw.app import feature_classes
 from smartgw.base import readiness
 from smartgw.base.errors import ANSWERS, Reason
 from smartgw.base.readiness import Phase
@@ -29,6 +29,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.telemetry.labels import TokenFault
 from smartgw.commands.config import settings_model
 from smartgw.commands.main import COMMANDS, _parser, main
+from smartgw.control.feature import problem_types
 from smartgw.control.sync.models import ChangeWrite
 from smartgw.control.workers.reload import fixed_settings
 from smartgw.features.changes.api.document import read_document
@@ -441,7 +442,7 @@ def test_what_readiness_says_is_described() -> None:
 def test_each_problem_has_a_section() -> None:
     """17.1: whoever reads a problem finds under its id what it means and what to do."""
     headings = re.findall(r"^## (.+)$", read("runbooks.md"), re.MULTILINE)
-    assert sorted(headings) == [one.id for one in PROBLEM_TYPES]
+    assert sorted(headings) == [one.id for one in problem_types(feature_classes())]
 
 
 def test_faults_of_the_snapshot_are_described() -> None:

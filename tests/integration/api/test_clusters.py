@@ -10,7 +10,6 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from smartgw.control.api.operations import AccessGuard, mount
 from smartgw.control.api.responses import answer_errors
-from smartgw.control.gateway_view import GatewayView
 from smartgw.features.clusters.api import ClusterListing as ClustersModel
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -25,15 +24,10 @@ NONE = ClusterView(Mode.NONE, "c1")
 
 @dataclass
 class Stub:
-    """A directory as the API reads it, and the gateway that has it."""
+    """A directory as the API reads it."""
 
     view: ClusterView = NONE
     confirmed_ago: float | None = None
-    started: bool = True
-
-    @property
-    def directory(self) -> "Stub | None":
-        return self if self.started else None
 
     def list(self, data: bytes, mode: Mode = Mode.FRESH, age: float = 0.0) -> None:
         self.view = ClusterView(mode, "c1", parse(data))
@@ -48,7 +42,7 @@ def stub() -> Stub:
 @pytest.fixture
 async def client(stub: Stub) -> AsyncIterator[Client]:
     application = web.Application(middlewares=[answer_errors])
-    bounds = ClustersApi(cast(GatewayView, stub)).bounds
+    bounds = ClustersApi(cast(Any, stub)).bounds
     mount(application, bounds, AccessGuard(cast(Any, None), cast(Any, None), internal=False))
     async with TestClient(TestServer(application)) as running:
         yield running
@@ -93,10 +87,9 @@ async def test_no_list_is_no_empty_list(stub: Stub, client: Client) -> None:
     stub.view = ClusterView(Mode.UNKNOWN, "c1")
     status, body = await told(client, "clusters")
     assert (status, body["error"]["reason"]) == (503, "directory_unknown")
-    for stub.started in (True, False):
-        stub.view = ClusterView(Mode.NONE, "c1")
-        status, body = await told(client, "clusters")
-        assert (status, body["error"]["reason"]) == (404, "no_directory")
+    stub.view = ClusterView(Mode.NONE, "c1")
+    status, body = await told(client, "clusters")
+    assert (status, body["error"]["reason"]) == (404, "no_directory")
 
 
 async def test_the_owner_of_an_app_is_told(stub: Stub, client: Client) -> None:
@@ -115,8 +108,7 @@ async def test_the_owner_of_an_app_is_told(stub: Stub, client: Client) -> None:
 
 async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> None:
     """4.4: without a list the owner is unknown, which the mode explains."""
-    for stub.started, mode in ((True, "unknown"), (False, "none")):
-        stub.view = ClusterView(Mode.UNKNOWN, "c1")
+    for stub.view, mode in ((ClusterView(Mode.UNKNOWN, "c1"), "unknown"), (NONE, "none")):
         status, body = await told(client, "owner?app=shop")
         assert status == 200
         assert body == {"app_id": "shop", "owner": None, "epoch": None, "mode": mode}

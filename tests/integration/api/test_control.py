@@ -5,17 +5,15 @@ import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from urllib.parse import quote
 
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.gateway_view import GatewayView
 from smartgw.routing.access_policy import write_terms
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
@@ -83,7 +81,7 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     credentials = Credentials(issuing.auth(tmp_path), Operator())
     audit = Audit(str(tmp_path / "audit.jsonl"), "g1", "east")
     credentials.start()
-    application = Api(cast("GatewayView", gateway), credentials, audit).public(control=True)
+    application = gateway.make_api(credentials, audit).public(control=True)
     async with serving(application) as address, ClientSession() as session:
         yield Caller(session, f"http://{address}", store, tmp_path / "audit.jsonl")
     audit.close()

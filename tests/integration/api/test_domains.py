@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 from aiohttp import ClientSession
 
+from smartgw.base.settings.core import Settings
 from smartgw.commands.main import main
 from smartgw.features.apps.records import register
 from smartgw.features.domains import api as domains
@@ -20,7 +21,7 @@ from smartgw.features.domains.records import Look
 from smartgw.features.domains.service import DomainWatcher
 from tests.e2e.drills.domain_lives import GONE, Table
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.fakes import SETTINGS, FakeGateway, api_of
 from tests.support.api.server import serving
 from tests.support.domains.stores import FollowedStore
 
@@ -55,8 +56,9 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     watcher = DomainWatcher(store, cast(ProofProber, dns), "east", "g1", lambda: 1)
     store.watchers = [watcher]
     await store.write(register(app_id="shop"))
-    gateway = FakeGateway(durable=store, domains=watcher)
-    api, credentials = api_of(gateway, issuing.auth(tmp_path), sessions_claim=True)
+    settings = Settings.model_validate(SETTINGS.model_dump() | {"domains": {"sessions": True}})
+    gateway = FakeGateway(durable=store, domains=watcher, settings=settings)
+    api, credentials = api_of(gateway, issuing.auth(tmp_path))
     credentials.start()
     # Also where services must use the internal listener.
     async with serving(api.public(control=False)) as address, ClientSession() as session:

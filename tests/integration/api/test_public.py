@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import ClientSession
@@ -16,8 +17,6 @@ from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import Metering, ServiceRates
-from smartgw.control.api.relay import Relay
-from smartgw.control.gateway_view import GatewayView
 from smartgw.features.hosts.api import hosts as hosts_api
 from smartgw.features.hosts.api.hosts import HostsApi
 from tests.support.api.fakes import memory_meter
@@ -63,13 +62,12 @@ class Api:
 async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     api = Api()
     monkeypatch.setattr(hosts_api, "time", SimpleNamespace(monotonic=lambda: api.now))
-    gateway = cast("GatewayView", api.gateway)
-    discovery = HostsApi(gateway, Relay(gateway))
+    discovery = HostsApi(Mock(), known=Mock(all=api.gateway.hosts), dialled=Mock()).public
     services = ServiceRates(RatesConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)
     metering = Metering(memory_meter, RatesConfig, services)
     async with (
-        serving(application(discovery.public, guard, metering)) as api.address,
+        serving(application(discovery, guard, metering)) as api.address,
         ClientSession() as api.session,
     ):
         yield api

@@ -6,7 +6,7 @@ import stat
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -14,11 +14,9 @@ from smartgw.base.settings.core import AuthConfig
 from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.commands.main import main
-from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.root_cause import judge
 from smartgw.features.apps.terms import LlmForm
 from smartgw.proxy.explain import Question
@@ -70,8 +68,7 @@ async def run(
 ) -> AsyncIterator[Run]:
     """Runs a command as the machine's operator; gives code, output and errors."""
     operator = Operator()
-    api = Api(
-        cast("GatewayView", gateway),
+    api = gateway.make_api(
         Credentials(AuthConfig(), operator),
         Audit("off", "g1", "east"),
     )

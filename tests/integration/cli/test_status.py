@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -15,11 +15,9 @@ from smartgw.base.settings.core import AuthConfig
 from smartgw.cli import installation
 from smartgw.commands import main as cli
 from smartgw.commands import status
-from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.gateway_view import GatewayView
 from smartgw.control.health.root_cause import judge
 from tests.support.api.fakes import FakeGateway, FakeHost, FakeWatch
 from tests.support.api.server import serving
@@ -61,8 +59,7 @@ def gateway() -> FakeGateway:
 @pytest.fixture
 async def endpoint(tmp_path: Path) -> AsyncIterator[str]:
     operator = Operator()
-    api = Api(
-        cast("GatewayView", gateway()),
+    api = gateway().make_api(
         Credentials(AuthConfig(), operator),
         Audit("off", "g1", "east"),
     )

@@ -262,7 +262,7 @@ def test_who_orders_nothing_does_not_pay_for_it() -> None:
     """9.9: the ACME client is there only in gateways that order; workers read no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (
-        ("smartgw.app", {"acme", "josepy"}),
+        ("smartgw.app; smartgw.app.feature_classes()", {"acme", "josepy"}),
         ("smartgw.proxy.worker.main", {"acme", "josepy", "cryptography.x509"}),
     ):
         subprocess.run([sys.executable, "-c", code.format(module, heavy)], check=True)

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, cast
 
-from smartgw.app import PROBLEM_TYPES
+from smartgw.app import feature_classes
 from smartgw.base.readiness import Phase
-from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import AuthConfig, Settings
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.base.telemetry.counters import Counters
@@ -16,7 +16,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context, F
 from smartgw.control.health.app_counts import AppCounts
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.events import EventLog
@@ -25,12 +25,14 @@ from smartgw.control.health.history import Course, ProblemHistory
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers
-from smartgw.features.certificates.wiring import OrderedCertificates
+from smartgw.features.changes.feature import ChangesFeature
+from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
+from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.service import DomainWatcher
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.features.metering.ledger import UsageLedger
-from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.explain import Question
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
@@ -114,6 +116,7 @@ SHOWN: Mapping[str, Any] = {
 SETTINGS = Settings.model_validate(
     {
         "cluster": "east",
+        "gateway": "g1",
         "base_domains": ["smart-app.test"],
         "host_networks": ["127.0.0.0/8"],
         "state": {"bucket": "smartgw"},
@@ -125,21 +128,6 @@ SETTINGS = Settings.model_validate(
 def memory_meter() -> Meter:
     """A meter of one process."""
     return Meter(Table(Span.of(60), 1_000), Counters())
-
-
-@dataclass(slots=True)
-class FakeTunnels:
-    """Where hosts dial a gateway, which none has done."""
-
-    hosts: TunnelledHosts = field(default_factory=lambda: TunnelledHosts(2.0, 300.0))
-    own_key: None = None
-    listed_keys: tuple[()] = ()
-
-    def host_pins(self) -> list[object]:
-        return []
-
-    def open_tokens(self) -> list[str]:
-        return []
 
 
 @dataclass(slots=True)
@@ -187,65 +175,93 @@ class FakeWatch:
         return [(GatewayReport.model_validate(report), True)]
 
 
-@dataclass(slots=True)
+@dataclass
 class FakeGateway:
-    problem_types = PROBLEM_TYPES
+    """The context of the real features, whose services are replaced by these fields."""
+
     watch: FakeWatch = field(default_factory=FakeWatch)
     leaving: FakeLeaving = field(default_factory=FakeLeaving)
-    tunnels: FakeTunnels = field(default_factory=FakeTunnels)
     refreshed: int = 0
     all_hosts: list[FakeHost] = field(default_factory=list)
     now_ready: FakeReadiness = field(default_factory=FakeReadiness)
     broken: bool = False
     durable: DurableState | None = None
-    rollouts: None = None
-    probes: None = None
     domains: DomainWatcher | None = None
-    certificates: OrderedCertificates | None = None
-    reserved: Reserved = field(default_factory=lambda: Reserved.of(["smart-app.test"], []))
     settings: Settings = SETTINGS
     rates: RatesConfig = field(default_factory=RatesConfig)
-    directory: Any = None
     explained: Mapping[str, Any] = field(default_factory=lambda: REFUSED)
     meter: Meter = field(default_factory=lambda: memory_meter())
     dns: Nameserver = field(default_factory=lambda: Nameserver(SETTINGS, (), None, None))
     shown: Mapping[str, Any] = field(default_factory=lambda: SHOWN)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Pass on the fields that tests change while the API runs."""
+        super().__setattr__(name, value)
+        if name == "rates":
+            self.settings = self.settings.model_copy(update={"rates": value})
+        elif name == "dns" and hasattr(self, "features"):
+            self.feature(DnsFeature).nameserver = value
+
+    def feature(self, cls: type[F]) -> F:
+        return Context.feature(cast(Context, self), cls)
+
+    def make_api(self, credentials: Credentials, audit: Audit) -> Api:
+        """Create the features, and return their API."""
+        context = cast(Context, self)
+        Context.__init__(context)
+        self.credentials = credentials
+        self.audit = audit
+        self.health = self.data_plane = self
+        self.local = SimpleNamespace(proxy=SimpleNamespace(limits=self))
+        self.readiness = SimpleNamespace(check=lambda: self.now_ready)
+        self.handover = SimpleNamespace()
+        self.listeners = SimpleNamespace(dns=())
+        self.api = Api(context)
+        self.features = [self.feature(cls) for cls in feature_classes()]
+        self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
+        self.feature(DnsFeature).nameserver = self.dns
+        self.feature(DomainsFeature).running_watcher = self.domains
+        self.api.collect_routes()
+        return self.api
 
     def status(self) -> Mapping[str, Any]:
         if self.broken:
             raise RuntimeError("secret detail")
         return self.shown
 
-    async def refresh(self) -> None:
-        self.refreshed += 1
-
-    async def drain_host(self, host_id: str, *, undo: bool) -> bool:
-        return any(host.host_id == host_id for host in self.all_hosts)
-
-    def readiness(self) -> FakeReadiness:
-        return self.now_ready
-
     def hosts(self) -> Sequence[FakeHost]:
         return self.all_hosts
 
-    def host(self, host_id: str) -> FakeHost | None:
-        return next((host for host in self.all_hosts if host.host_id == host_id), None)
+    async def refresh(self) -> None:
+        self.refreshed += 1
 
-    async def routing_updated(self) -> None:
+    async def in_force(self) -> None:
         pass
 
     async def explain(self, question: Question) -> dict[str, Any] | None:
         return None if self.broken else dict(self.explained)
 
     def metrics(self) -> Iterable[Family]:
-        return [counter("smartgw_requests_total", "Requests.", 3)]
+        yield counter("smartgw_requests_total", "Requests.", 3)
+        yield from self.feature(ChangesFeature).gateways.families()
 
 
-def api_of(
-    gateway: FakeGateway, auth: AuthConfig | None = None, *, sessions_claim: bool = False
-) -> tuple[Api, Credentials]:
+@dataclass(slots=True)
+class FakeKnownHosts:
+    gateway: FakeGateway
+
+    def all(self) -> Sequence[FakeHost]:
+        return self.gateway.all_hosts
+
+    def find(self, host_id: str) -> FakeHost | None:
+        return next((host for host in self.all() if host.host_id == host_id), None)
+
+    def drain(self, host_id: str, *, undo: bool) -> bool:
+        return self.find(host_id) is not None
+
+
+def api_of(gateway: FakeGateway, auth: AuthConfig | None = None) -> tuple[Api, Credentials]:
     """The API of a gateway, which knows its changes."""
     credentials = Credentials(auth or AuthConfig(), Operator())
     audit = Audit("off", "g1", "east", on_change=gateway.watch.changes.note)
-    api = Api(cast(GatewayView, gateway), credentials, audit, sessions_claim=sessions_claim)
-    return api, credentials
+    return gateway.make_api(credentials, audit), credentials

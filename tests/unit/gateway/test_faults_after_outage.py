@@ -5,8 +5,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from smartgw import app
 from smartgw.base.telemetry.problem import PartFault, ProblemType
+from smartgw.control.health import gateway as health
 from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 
 
@@ -21,14 +21,17 @@ from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     monkeypatch: pytest.MonkeyPatch, connected: bool, back_since: float, expected: list[ProblemType]
 ) -> None:
-    monkeypatch.setattr(app, "_RETURN_SECONDS", 1e6)
-    monkeypatch.setattr(app, "outage", lambda *_: ())
-    monkeypatch.setattr(app, "lagging", lambda *_: ())
-    gateway = MagicMock(_plane=None)
-    gateway._bus.connected = connected
-    gateway._bus.back_at = time.monotonic() - back_since
-    gateway._shared.faults.return_value = [
+    monkeypatch.setattr(health, "_RETURN_SECONDS", 1e6)
+    monkeypatch.setattr(health, "outage", lambda *_: ())
+    monkeypatch.setattr(health, "lagging", lambda *_: ())
+    monkeypatch.setattr(health, "exhaustion_faults", lambda *_: ())
+    context = MagicMock()
+    context.bus.connected = connected
+    context.bus.back_at = time.monotonic() - back_since
+    context.shared.faults.return_value = [
         PartFault(BUCKET_LOST),
         PartFault(STATE_DOWN),
     ]
-    assert [fault.type for fault in app.SmartGateway.faults(gateway)] == expected
+    assert [
+        fault.type for fault in health.GatewayHealth(context, MagicMock(), MagicMock()).faults()
+    ] == expected

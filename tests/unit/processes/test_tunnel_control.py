@@ -6,17 +6,22 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
+from smartgw.base.readiness import Phase
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
 from smartgw.features.tunnels import service as tunnel_control
+from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
@@ -25,12 +30,12 @@ from smartgw.features.tunnels.verifier import HostVerifier
 from smartgw.routing.access_policy import AppTerms, read_terms
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
+    RETURN_SECONDS,
     AdmittedTunnel,
     AskedOpening,
     EndedTunnel,
     OpeningNonce,
     RefusedTunnel,
-    TunnelPlace,
 )
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.enrolment import Enrolment
@@ -38,6 +43,7 @@ from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening, read_opening
+from tests.support.api.fakes import FakeLeaving
 from tests.support.api.stores import MemoryStore
 from tests.support.gateway import identity_of
 from tests.support.state_stores import until
@@ -53,19 +59,17 @@ class Gateway:
         values = {"cluster": CLUSTER, "base_domains": ["a.test"], "host_networks": ["127.0.0.0/8"]}
         parts = {"trust": {"mode": mode}, "state": {"dir": str(folder)}}
         self.settings = Settings.model_validate({**values, **parts})
-        self.trusting = True
+        self.shared = None
         self.view = ClusterView(Mode.NONE, CLUSTER)
         self.durable = MemoryStore()
-        self.own_places = [TunnelPlace(PLACE)]
+        self.leaving = FakeLeaving()
+        self.data_plane = Mock(places=[PLACE])
         self.siblings: list[GatewayReport] = []
-        self.hears_all = True
-        self.unknown_places: list[TunnelPlace] = []
+        self.watch = Mock(siblings=lambda: self.siblings, hears_all=True, unknown_places=list)
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
-        self.tunnels = HostTunnels(self, self.state)
-
-    def tell_places(self, places: Sequence[TunnelPlace]) -> None:
-        """Tell nobody."""
+        hosts = TunnelledHosts(RETURN_SECONDS, self.settings.discovery.unhealthy_ttl)
+        self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialled)
 
     def dialled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Route nothing."""
@@ -122,7 +126,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     before = Gateway(tmp_path, "first-use")
     before.state.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
-    before.own_places = []
+    before.leaving.phase = Phase.DRAINING
     before.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.DRAINED))
     await before.tunnels.stop()
     await before.state.stop()
@@ -189,10 +193,10 @@ async def test_an_ephemeral_enrolment_ends(tmp_path: Path, monkeypatch: pytest.M
     await until(lambda: HOST in gateway.tunnels.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
     gateway.siblings = []
-    gateway.hears_all = False
+    gateway.watch.hears_all = False
     await asyncio.sleep(0.1)
     assert hosts() == [HOST], "so may one that is silent"
-    gateway.hears_all = True
+    gateway.watch.hears_all = True
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)

@@ -19,9 +19,10 @@ from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.api import HOSTS_AT_ONCE
 from smartgw.features.apps.api.models import PolicyResource
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.explain import Question
 
 
@@ -232,7 +233,7 @@ class Explain:
     """The operation is in `bounds`. `claimed` returns the claims for an unknown hostname."""
 
     def __init__(
-        self, gateway: GatewayView, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
+        self, gateway: Context, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
     ) -> None:
         self._gateway = gateway
         self._claimed = claimed
@@ -255,7 +256,7 @@ class Explain:
             header=asked.header,
             key=asked.key,
         )
-        found = await self._gateway.explain(question)
+        found = await self._gateway.data_plane.explain(question)
         if found is None:
             message = "no worker answers; ask again"
             raise ApiError(503, "not_ready", message, fields={"Retry-After": "1"})
@@ -264,17 +265,16 @@ class Explain:
         app_id = found["app_id"]
         local = any(attempt["place"] == "local" for attempt in found["attempts"])
         unrouted = [] if app_id is None or local else await self._unrouted(app_id)
-        directory, durable = self._gateway.directory, self._gateway.durable
+        durable = self._gateway.durable
         registered = owner = None
         if app_id is not None:
-            owner = None if directory is None else directory.view.owner(app_id)
+            owner = self._gateway.view.owner(app_id)
             if durable is not None and durable.age is not None:
                 registered = durable.desired.app(app_id) is not None
-        gateway = self._gateway.status()["gateway"]
         return Reply(
             {
-                "gateway": gateway["id"],
-                "cluster": gateway["cluster"],
+                "gateway": self._gateway.settings.gateway,
+                "cluster": self._gateway.settings.cluster,
                 **found,
                 "registered": registered,
                 "owner": owner,
@@ -285,7 +285,7 @@ class Explain:
     async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
         found: list[dict[str, Any]] = []
-        for number, host in enumerate(self._gateway.hosts()):
+        for number, host in enumerate(self._gateway.feature(HostsFeature).known.all()):
             refused = dict(host.refused_apps)
             healthy = host.state == "healthy" and app_id not in refused
             if not healthy and (app_id in host.apps or app_id in refused):

@@ -9,7 +9,6 @@ from hashlib import sha256
 from typing import Any, Final
 
 from smartgw.control.api import models
-from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -23,7 +22,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody
 from smartgw.control.api.tenant_admission import TenantExecutor
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.apps.api.rules import advice_for, read_body
@@ -53,6 +52,7 @@ from smartgw.features.changes.history import Content, PastRecord, past_change
 from smartgw.features.changes.managers import Assignments, Inventories, Manager, is_live
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import is_inventory
+from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim, claim_of_key
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.state.desired import Desired, StateChange
@@ -68,6 +68,7 @@ from smartgw.state.interface import (
     note_standing,
 )
 from smartgw.state.kinds import encode
+from smartgw.state.service import reserved
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
@@ -139,14 +140,14 @@ class ApplyApi:
     """The operations are in `bounds`."""
 
     def __init__(
-        self, gateway: GatewayView, audit: Audit, deletions: Deletions, zones: ZonesApi
+        self, gateway: Context, deletions: Deletions, zones: ZonesApi, rollouts: RolloutsApi
     ) -> None:
         self._gateway = gateway
-        self._audit = audit
+        self._audit = gateway.audit
         self._deletions = deletions
         self._zones = zones
         self._aside = TenantExecutor()
-        self._rollouts = RolloutsApi(gateway, audit)
+        self._rollouts = rollouts
         self._inventories = Inventories()
         self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
 
@@ -154,7 +155,9 @@ class ApplyApi:
         _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
         durable = self._durable()
         await authorize_names(call, body, durable)
-        document = await self._aside.run(call.tenants, read_document, body, self._gateway.reserved)
+        document = await self._aside.run(
+            call.tenants, read_document, body, reserved(self._gateway.settings)
+        )
         if body.prune or None in document.wanted.values():
             await self._deletions.prepare(durable.desired)
         resolve = partial(self._resolve, call, body, document)
@@ -364,7 +367,7 @@ class ApplyApi:
         advice = []
         for key, claim in committed.change.items():
             if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
-                if (watcher := self._gateway.domains) is not None:
+                if (watcher := self._gateway.feature(DomainsFeature).watcher()) is not None:
                     watcher.hurry(key)
                 advice.append(
                     f"{name_of(key)} is not served until it is verified; for the DNS records to "

@@ -6,10 +6,11 @@ from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.managers import is_live
 from smartgw.features.changes.references import References
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.routing.access_policy import OPEN
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.kinds import subject_of
@@ -21,7 +22,7 @@ _LISTED: Final = 1_000
 class Deletions:
     """Checks deletions of apps. Await `prepare` before `check`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._references = References()
         self._indexed: asyncio.Task[None] | None = None
@@ -87,12 +88,14 @@ class Deletions:
     def _is_announced(self, app_id: str) -> bool:
         """Return whether hosts of this cluster would keep an app served without its record."""
         serves_unregistered = self._gateway.settings.apps == "announced"
-        return serves_unregistered and any(app_id in host.apps for host in self._gateway.hosts())
+        return serves_unregistered and any(
+            app_id in host.apps for host in self._gateway.feature(HostsFeature).known.all()
+        )
 
     def _may_guard(self, desired: Desired, app_id: str) -> bool:
         """Return whether an unreadable record closes an app that has hosts in this cluster."""
         return app_key(app_id) in desired.records and any(
-            app_id in host.apps for host in self._gateway.hosts()
+            app_id in host.apps for host in self._gateway.feature(HostsFeature).known.all()
         )
 
 

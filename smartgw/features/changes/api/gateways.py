@@ -18,7 +18,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
 )
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, Presence
 
 _VERSION = "5f1d7a84db735b3a1b1d9c2a"
@@ -79,7 +79,7 @@ GATEWAYS = Operation(
 class GatewaysApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self.bounds: tuple[Bound, ...] = ((GATEWAYS, self._list),)
 

@@ -9,7 +9,7 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError, rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.changes.history import last_changes
 from smartgw.state.interface import DurableState, StateUnavailable
@@ -86,7 +86,7 @@ CHANGE = Operation(
 class ChangesApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._recalling: asyncio.Task[None] | None = None
         self.bounds: tuple[Bound, ...] = ((CHANGES, self._list), (CHANGE, self._read))

@@ -5,13 +5,12 @@ from typing import Final
 from pydantic import Field
 
 from smartgw.control.api import models
-from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.control.api.relay import Relay
 from smartgw.control.api.resources import clash, not_stored
 from smartgw.control.api.responses import ApiError
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HOST, unknown_host
+from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import MAX_DRAINS, HostDrain
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
 
@@ -72,10 +71,9 @@ DRAIN = Operation(
 class DrainApi:
     """The operation is in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, relay: Relay, audit: Audit) -> None:
+    def __init__(self, gateway: Context, hosts: KnownHosts) -> None:
         self._gateway = gateway
-        self._relay = relay
-        self._audit = audit
+        self._hosts = hosts
         self.bounds: tuple[Bound, ...] = ((DRAIN, self._drain),)
 
     async def _drain(self, call: Call) -> Reply:
@@ -93,23 +91,23 @@ class DrainApi:
             raise ApiError(409, "ending", "the gateway is ending, which cannot be undone")
         done = {"phase": leaving.phase.value}
         action = "drain.undo" if asked.undo else "drain"
-        await self._audit.note(call.service, call.request_id, action, {}, before, done)
+        await self._gateway.audit.note(call.service, call.request_id, action, {}, before, done)
         return Reply(done)
 
     async def _drain_host(self, call: Call, drain: HostDrain, *, undo: bool) -> Reply:
-        host = self._gateway.host(drain.host_id) if self._is_local(drain) else None
+        host = self._hosts.find(drain.host_id) if self._is_local(drain) else None
         before = None if host is None else {"state": str(host.state)}
         shared = await self._apply(drain, undo=undo)
         done = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
         action = "drain.undo" if undo else "drain"
         subject = {"host_id": drain.host_id}
-        await self._audit.note(call.service, call.request_id, action, subject, before, done)
+        await self._gateway.audit.note(call.service, call.request_id, action, subject, before, done)
         pending = await self._unconfirmed(drain) if shared else []
         return Reply({**done, "shared": shared, "pending": pending})
 
     @property
     def _cluster(self) -> str:
-        return self._relay.own_name.partition("/")[0]
+        return self._gateway.api.relay.own_name.partition("/")[0]
 
     def _is_local(self, drain: HostDrain) -> bool:
         return drain.cluster == self._cluster
@@ -120,12 +118,12 @@ class DrainApi:
         drains = [] if durable is None else durable.desired.drains()
         # A drain can be undone even when its host is gone.
         clusters = {one.cluster for one in drains if undo and one.host_id == host_id}
-        if self._gateway.host(host_id) is not None:
+        if self._hosts.find(host_id) is not None:
             clusters.add(self._cluster)
         if (cluster or self._cluster) in clusters:
             return HostDrain(cluster or self._cluster, host_id)
         if cluster is not None or not clusters:
-            answers = await self._relay.survey(HOST, {"host_id": host_id})
+            answers = await self._gateway.api.relay.survey(HOST, {"host_id": host_id})
             clusters = {name.partition("/")[0] for name, host in answers.items() if host}
         if cluster is not None:
             clusters &= {cluster}
@@ -155,7 +153,7 @@ class DrainApi:
                 if not (is_temporary and self._is_local(drain)):
                     raise
         if self._is_local(drain) and (undo or not shared):
-            await self._gateway.drain_host(drain.host_id, undo=undo)
+            self._hosts.drain(drain.host_id, undo=undo)
         return shared
 
     async def _unconfirmed(self, drain: HostDrain) -> list[str]:

@@ -13,11 +13,12 @@ from aiohttp import web
 
 from smartgw.control.api.fields import Page
 from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
-from smartgw.control.api.relay import ReadCall, Relay
+from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.api import HOSTS_AT_ONCE
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
+from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.state.desired import Desired
 from smartgw_hosts.registry.records import HostRecord
@@ -62,8 +63,11 @@ HOST = Operation(
 class HostsApi:
     """Lists hosts. `public` omits unverified hosts, because anyone on NATS could announce them."""
 
-    def __init__(self, gateway: GatewayView, relay: Relay) -> None:
+    def __init__(self, gateway: Context, known: KnownHosts, dialled: TunnelledHosts) -> None:
+        relay = gateway.api.relay
         self._gateway = gateway
+        self._known = known
+        self._dialled = dialled
         self._made_at = float("-inf")
         self._made = asyncio.Lock()
         self._hosts: list[tuple[str, str]] = []
@@ -72,11 +76,11 @@ class HostsApi:
 
     async def _list(self, call: ReadCall) -> Reply:
         page: Page = call.query
-        later = (host for host in self._gateway.hosts() if host.host_id > page.cursor)
+        later = (host for host in self._known.all() if host.host_id > page.cursor)
         found = heapq.nsmallest(page.limit + 1, later, key=lambda host: host.host_id)
         more = len(found) > page.limit
         found = found[: page.limit]
-        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
+        now, dialled = time.monotonic(), self._dialled
         offset, desired = time.time() - now, desired_of(self._gateway)
         return Reply(
             {
@@ -86,10 +90,10 @@ class HostsApi:
         )
 
     async def _host(self, call: ReadCall) -> Reply:
-        host = self._gateway.host(call.path["host_id"])
+        host = self._known.find(call.path["host_id"])
         if host is None:
             raise unknown_host(call.path["host_id"])
-        now, dialled = time.monotonic(), self._gateway.tunnels.hosts
+        now, dialled = time.monotonic(), self._dialled
         desired = desired_of(self._gateway)
         return Reply(host_json(host, now, time.time() - now, dialled, desired))
 
@@ -108,7 +112,7 @@ class HostsApi:
 
     async def _make(self) -> list[tuple[str, str]]:
         """Format all hosts in steps, so that requests are served meanwhile."""
-        known = self._gateway.hosts()
+        known = self._known.all()
         runs: list[list[tuple[str, str]]] = []
         for start in range(0, len(known), HOSTS_AT_ONCE):
             runs.append(
@@ -142,7 +146,7 @@ def unknown_host(host_id: str) -> ApiError:
     return ApiError(404, "unknown_host", f"no host {host_id} is known", parameter="host_id")
 
 
-def desired_of(gateway: GatewayView) -> Desired | None:
+def desired_of(gateway: Context) -> Desired | None:
     """Return the shared state, or None without a store."""
     durable = gateway.durable
     return None if durable is None else durable.desired

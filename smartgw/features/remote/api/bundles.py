@@ -24,7 +24,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import AWAY, REFUSED, no_state, sees, unavailable
 from smartgw.control.api.responses import ApiError, BadBody, unauthorized
 from smartgw.control.api.rights import unknown
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.remote.api.gateways import PATH, check_free, signer
 from smartgw.features.remote.authentication import calling_gateway, end_rotation
@@ -116,7 +116,7 @@ REPORT = Operation(
 class BundlesApi:
     """`bounds` are the operations of services, `for_gateways` those of gateways apart."""
 
-    def __init__(self, gateway: GatewayView) -> None:
+    def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._source = BundleSource()
         self._aside = BackgroundExecutor()

@@ -27,7 +27,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.features.remote.records import (
     DIGEST_PATTERN,
     GATEWAYS,
@@ -151,7 +151,7 @@ DELETE_GATEWAY = Operation(
 class RegistrationsApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+    def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
         self._records = Records(
             durable=lambda: gateway.durable,
@@ -212,7 +212,7 @@ class RegistrationsApi:
         }
 
 
-def signer(gateway: GatewayView) -> Identity:
+def signer(gateway: Context) -> Identity:
     """Return the key that signs bundles. Raises ApiError without one."""
     if (identity := own_identity(gateway.settings)) is None:
         message = (
@@ -223,7 +223,7 @@ def signer(gateway: GatewayView) -> Identity:
     return identity
 
 
-def check_free(gateway: GatewayView, name: str) -> None:
+def check_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a gateway with the bucket has this id. Nobody may report in its name."""
     if any(one.gateway == name and not one.tenants for one, _ in gateway.watch.sharing()):
         message = f"{name} is the id of a gateway that does not stand apart; choose another one"

@@ -25,7 +25,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.control.api.rights import unknown
-from smartgw.control.gateway_view import GatewayView
+from smartgw.control.context import Context
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record
 
@@ -129,7 +129,7 @@ DELETE_SECRET = Operation(
 class SecretsApi:
     """The operations are in `bounds`."""
 
-    def __init__(self, gateway: GatewayView, audit: Audit) -> None:
+    def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
         self._records = Records(
             durable=lambda: gateway.durable,

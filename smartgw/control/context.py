@@ -1,0 +1,88 @@
+"""What a feature can use: the gateway's core services, and the other features."""
+
+# The services import this module, so it imports them only for annotations.
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeVar, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from smartgw.base.os.listeners import Listeners
+    from smartgw.base.settings.load import Settings
+    from smartgw.control.api.application import Api
+    from smartgw.control.api.audit import Audit
+    from smartgw.control.api.authentication import Credentials
+    from smartgw.control.feature import Feature
+    from smartgw.control.handover import Handover
+    from smartgw.control.health.gateway import GatewayHealth
+    from smartgw.control.health.monitor import ProblemWatch
+    from smartgw.control.health.nats_monitor import NatsMonitor
+    from smartgw.control.readiness import ReadinessTracker
+    from smartgw.control.sync.applier import Acceptance
+    from smartgw.control.workers.data_plane import DataPlane
+    from smartgw.proxy.worker.drain import DrainController
+    from smartgw.routing.clusters.view import ClusterView
+    from smartgw.state.desired import Desired
+    from smartgw.state.service import FollowedState
+    from smartgw.state.store import Store
+    from smartgw_hosts.bus.client import Bus
+
+F = TypeVar("F", bound="Feature")
+
+
+class Context:
+    """The core services of a gateway. `control/core.py` creates, starts and stops them."""
+
+    settings: Settings
+    """The current settings. A reload replaces the object, so do not keep a reference."""
+    started_at: float
+    features: Sequence[Feature] = ()
+    listeners: Listeners
+    api: Api
+    audit: Audit
+    credentials: Credentials
+    nats: NatsMonitor
+    bus: Bus
+    """The NATS connection on which hosts announce themselves. See `connect` for others."""
+    shared: FollowedState | None = None
+    """The source of the shared state. A feature's constructor may provide one if it is None."""
+    durable: Store | None = None
+    """The store for writing the shared state, or None if this gateway cannot write."""
+    acceptance: Acceptance
+    """Applies the shared state and acknowledges changes."""
+    view: ClusterView
+    """The current list of clusters."""
+    readiness: ReadinessTracker
+    handover: Handover
+    leaving: DrainController
+    health: GatewayHealth
+
+    # Available from `Feature.load` on.
+    data_plane: DataPlane
+    """Carries the traffic, in this process or in workers."""
+    watch: ProblemWatch
+    """The health monitor, which also exchanges reports with the other gateways."""
+
+    def __init__(self) -> None:
+        self._instances: dict[type[Feature], Feature] = {}
+
+    def feature(self, cls: type[F]) -> F:
+        """Return the gateway's instance of a feature, creating it on first use."""
+        if cls not in self._instances:
+            self._instances[cls] = cls(self)
+        return cast("F", self._instances[cls])
+
+    def connect(self, purpose: str, on_state: Callable[[bool], None]) -> Bus:
+        """Return a new NATS connection, which the caller starts and stops.
+
+        Args:
+            purpose: appears in the connection's name.
+            on_state: called with True after a connect and with False after a disconnect.
+        """
+        return self.nats.connection(purpose, lambda: self.data_plane.local.write_out(), on_state)
+
+    @property
+    def desired(self) -> Desired | None:
+        """The latest shared state, including changes that this gateway has refused."""
+        return None if self.shared is None else self.shared.source.desired

@@ -1,0 +1,228 @@
+"""Creates, starts and stops the services that every gateway has, whatever its features."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable
+from functools import partial
+
+from smartgw.base.identity import identity_of, own_identity
+from smartgw.base.os.listeners import Listeners, refuse_clients
+from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.control.api.application import Api
+from smartgw.control.api.audit import Audit
+from smartgw.control.api.authentication import Credentials
+from smartgw.control.api.operator import Operator
+from smartgw.control.api.server import ApiListeners
+from smartgw.control.context import Context
+from smartgw.control.feature import Feature
+from smartgw.control.handover import Handover
+from smartgw.control.health.changes import ChangeLog
+from smartgw.control.health.gateway import GatewayHealth
+from smartgw.control.health.monitor import ProblemWatch
+from smartgw.control.health.nats_monitor import NatsMonitor
+from smartgw.control.readiness import ReadinessTracker
+from smartgw.control.sync.applier import Acceptance
+from smartgw.control.workers.embedded_valkey import CounterStore
+from smartgw.control.workers.pool import create_data_plane
+from smartgw.control.workers.reload import Reloads
+from smartgw.proxy.worker import topics
+from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
+from smartgw.proxy.worker.drain import DrainController, DrainStep
+from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.service import SharedState, reserved
+from smartgw.transport.upstream.peer_reach import PeerReach
+
+_REFUSE_AFTER = 0.5
+_log = logging.getLogger("smartgw.app")
+
+
+class Core(Context):
+    """The implementation of `Context`. `app.SmartGateway` runs its phases.
+
+    Args:
+        listeners: the listening sockets, which `stop` closes.
+        classes: the features to create, in the order in which their hooks are called.
+        as_json: workers log in JSON.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        listeners: Listeners,
+        classes: Iterable[type[Feature]],
+        *,
+        as_json: bool,
+    ) -> None:
+        super().__init__()
+        self.settings = settings
+        self.listeners = listeners
+        self.started_at = time.time()
+        self._as_json = as_json
+        self._changes = ChangeLog()
+        self._refusing: asyncio.TimerHandle | None = None
+        self._has_plane = False
+        self._has_watch = False
+        self.reloads = Reloads(self.started_at)
+        self.counting = CounterStore(settings)
+        self.leaving = DrainController(settings.processes, self._drain_step, self._connections)
+        self.credentials = Credentials(settings.auth, Operator(), partial(own_identity, settings))
+        self.audit = Audit(
+            settings.log.audit, settings.gateway, settings.cluster, on_change=self._changes.note
+        )
+        self.acceptance = Acceptance(self, self._apply, self.audit.event)
+        self.readiness = ReadinessTracker(self)
+        self.nats = NatsMonitor(settings)
+        self.bus = self.connect("discovery", self.readiness.on_bus)
+        if settings.state.bucket and not settings.state.sources:
+            self.shared = SharedState(
+                settings,
+                make_bus=partial(self.connect, "state"),
+                on_change=self.acceptance.follow,
+                on_loaded=self.readiness.update,
+            )
+            self.durable = self.shared.store
+        self.health = GatewayHealth(self, self.counting, self.reloads)
+        self.api = Api(self)
+        self.api_listeners = ApiListeners(
+            self.api,
+            self.credentials.operator,
+            host=split_host_port(settings.listen.internal)[0],
+            state=settings.state.dir,
+            waits=settings.deadlines,
+        )
+        self.handover = Handover(self, self.api_listeners)
+        self.features = [self.feature(cls) for cls in classes]
+        self.api.collect_routes()
+
+    async def load(self, *, reporting: bool) -> None:
+        """Create the data planes and the health monitor.
+
+        Args:
+            reporting: send reports to other gateways. Both generations of a handover have the same
+                name, so only the one that serves reports.
+        """
+        await self.counting.start()
+        settings = self.counting.told(self.settings)
+        own = own_endpoints(listener.socket for listener in self.listeners.all)
+        self.credentials.start()
+        api = await self._open_public_api()
+        process = ProcessConfig(
+            modules=tuple(one.data for one in self.features if one.data), own=own
+        )
+        plane = self.data_plane = create_data_plane(
+            settings, self.listeners.public, process, api, as_json=self._as_json
+        )
+        self._has_plane = True
+        plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
+        plane.local.start()
+        self.watch = ProblemWatch(
+            gateway=self.health,
+            reach=PeerReach(plane.local.links, lambda: self.view),
+            identity=identity_of(settings),
+            make_bus=None if self.durable is None else partial(self.connect, "reports"),
+            changes=self._changes,
+        )
+        self._has_watch = True
+        self.watch.reporting = reporting
+        if self.durable is not None:
+            self.durable.checks += (self.watch.check_readable, self.watch.check_not_lost)
+
+    async def restore_state(self) -> None:
+        """Apply the shared state that is cached on disk."""
+        if self.shared is not None:
+            self.acceptance.start(await self.shared.load())
+
+    async def start(self) -> None:
+        """Connect to NATS in the background, and start the workers and the health monitor."""
+        await self.bus.start()
+        self.nats.start(self.bus, self.durable)
+        await self.watch.listen()
+        if self.shared is not None:
+            await self.shared.start()
+        await self.data_plane.start()
+        await self.watch.start()
+        self.watch.queries.handler = self.api.relay.answer
+
+    async def configure(self, settings: Settings) -> None:
+        """Apply new settings to the control plane."""
+        if self.durable is not None:
+            self.durable.reserved = reserved(settings)
+        self.settings = settings
+        logging.getLogger().setLevel(settings.log.level.upper())
+        self.leaving.configure(settings.processes)
+        await self.credentials.configure(settings.auth)
+        self.api_listeners.configure(settings.deadlines)
+
+    async def reload_planes(self) -> None:
+        """Apply the current settings to the data planes, and retry refused changes."""
+        api = await self._open_public_api()
+        self.data_plane.reload(self.counting.told(self.settings), api)
+        self.acceptance.retry()
+
+    async def stop_serving(self) -> None:
+        """Send the last report to the other gateways, and stop the workers."""
+        await self.acceptance.stop()
+        self.readiness.stop()
+        if self._refusing is not None:
+            self._refusing.cancel()
+        if self._has_watch:
+            await self.data_plane.refresh()
+            await self.watch.stop()
+        await self.handover.close()
+        if self._has_plane:
+            await self.data_plane.stop()
+        await self.nats.stop()
+
+    async def stop(self) -> None:
+        """Stop the remaining services. The API stops last, to report the status until the end."""
+        if self.shared is not None:
+            await self.shared.stop()
+        await self.bus.stop()
+        if self._has_plane:
+            await self.data_plane.local.stop()
+        await self.counting.stop()
+        await self.api_listeners.close()
+        await self.credentials.stop()
+        self.audit.close()
+        self.listeners.close()
+
+    async def settle(self) -> None:
+        """Wait until the last state is applied in all processes, and is then on disk."""
+        await self.data_plane.in_force()
+        for feature in self.features:
+            await feature.wait_applied()
+        if self.shared is not None:
+            await self.shared.on_disk()
+
+    def _apply(self, state: Desired, changed: StateDifference) -> None:
+        for feature in self.features:
+            feature.apply(state, changed)
+        self.watch.follow(state, changed)
+
+    async def _open_public_api(self) -> str | None:
+        """Return the path of the API's Unix socket, or None if the gateway has no hostnames."""
+        if not self.settings.hostnames:
+            return None
+        return await self.api_listeners.open_public(control=self.settings.auth.control_on_hostnames)
+
+    async def _drain_step(self, step: DrainStep) -> None:
+        if self._refusing is not None:
+            self._refusing.cancel()
+            self._refusing = None
+        _log.info("%s", step.told)
+        if self.leaving.final:
+            self.acceptance.leave()
+        await self.data_plane.order(step)
+        if step is DrainStep.STOP and not self.leaving.final:
+            # Refuse clients once no worker polls the sockets anymore. Closing the sockets would
+            # free the addresses, and undoing the drain might not get them back.
+            loop = asyncio.get_running_loop()
+            self._refusing = loop.call_later(_REFUSE_AFTER, refuse_clients, self.listeners.public)
+        elif step is DrainStep.RELEASE:
+            for sock in self.listeners.public:
+                sock.close()
+
+    async def _connections(self) -> int:
+        await self.data_plane.refresh()
+        return self.data_plane.connections

@@ -1,0 +1,140 @@
+"""Tracks whether the routing table is complete and the gateway ready (contract 11.3, 17.1)."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection, Sequence
+from typing import Protocol
+
+from smartgw.base.readiness import FILL_SECONDS, FirstFill, Readiness, judge
+from smartgw.base.telemetry.problem import OF_THE_GATEWAY
+from smartgw.control.context import Context
+from smartgw.control.health import root_cause
+from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.state.desired import StateDifference
+
+_SETTLE_MARGIN = 1.0
+_log = logging.getLogger("smartgw.app")
+
+
+class HostSource(Protocol):
+    """Supplies the hosts of the routing table."""
+
+    def routed(self) -> Sequence[str]:
+        """Return the ids of the announced hosts that are healthy."""
+
+    def serves(self) -> bool:
+        """Return whether hosts cached before the restart serve, so that NATS is not needed."""
+
+    def missing(self) -> Sequence[str]:
+        """Return why no cached hosts serve."""
+
+
+class ReadinessTracker:
+    """Decides whether the gateway is ready, and tells the data plane when its table is complete.
+
+    Attributes:
+        hosts: set by the feature that discovers hosts.
+        listened: NATS has been connected for a whole heartbeat interval, so every live host has
+            announced itself (contract 1.3).
+    """
+
+    hosts: HostSource
+
+    def __init__(self, context: Context) -> None:
+        self.listened = False
+        self._context = context
+        self._apps: Collection[str] = ()
+        self._first_fill = FirstFill()
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def complete(self) -> bool:
+        """Whether all hosts and the shared state are known."""
+        shared = self._context.shared
+        return self.listened and (shared is None or shared.loaded)
+
+    def declare(self, apps: Collection[str]) -> None:
+        """Set the apps that exist even if no host announces them."""
+        self._apps = apps
+        self._context.data_plane.declare(apps, self.complete)
+
+    def on_bus(self, connected: bool) -> None:
+        """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""
+        self.stop()
+        if connected and not self.listened:
+            delay = self._context.settings.discovery.heartbeat + _SETTLE_MARGIN
+            self._timer = asyncio.get_running_loop().call_later(delay, self._interval_ended)
+
+    def stop(self) -> None:
+        """Cancel the heartbeat interval."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _interval_ended(self) -> None:
+        self.listened = True
+        self.update()
+
+    def update(self) -> None:
+        """Update the routing table after all hosts or the shared state have become known."""
+        shared = self._context.shared
+        if shared is not None and shared.known:
+            # An empty state causes no change, but the data plane waits for a first one.
+            self._context.acceptance.follow(shared.source.desired, StateDifference())
+        self.declare(self._apps)
+
+    def check(self) -> Readiness:
+        """Return what is missing for traffic, and the problems of this gateway."""
+        context = self._context
+        workers = context.data_plane.slots
+        subject = gateway_subject(context.settings.cluster, context.settings.gateway)
+        problems = root_cause.judge(context.health.faults(), subject)
+        known = self.listened or self.hosts.serves()
+        pending = self._pending()
+        if known and not pending:
+            pending = self._first_fill.missing(context.data_plane.filling, time.monotonic())
+        return judge(
+            phase=context.leaving.phase,
+            ending=context.leaving.final,
+            known=known,
+            connected=context.bus.connected,
+            serving=not workers or any(worker.serving.is_set() for worker in workers),
+            without_table=self.hosts.missing(),
+            undecided=pending,
+            problems=[one for one in problems if one.subject.kind in OF_THE_GATEWAY],
+            state=None if context.shared is None else context.shared.summary(),
+        )
+
+    def _pending(self) -> Sequence[str]:
+        context = self._context
+        if context.shared is not None:
+            if missing := context.shared.missing():
+                return missing
+            if not context.data_plane.loaded:
+                return ("state: the apps that it names are taken in",)
+        return [reason for feature in context.features for reason in feature.missing()]
+
+    async def wait_for(self, hosts: Collection[str]) -> None:
+        """Wait until the routing table is complete and has these hosts of the previous generation.
+
+        Waits at most for one lease, because hosts that are missing after that are gone. A table
+        that is still filling gets longer, since the previous generation serves meanwhile.
+        """
+        discovery = self._context.settings.discovery
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + discovery.heartbeat * discovery.missed + _SETTLE_MARGIN
+        plane = self._context.data_plane
+        while plane.filling or not plane.settled or not self._has_hosts(hosts):
+            if loop.time() > deadline + (FILL_SECONDS if hosts and plane.filling else 0):
+                _log.warning("accepting before every host of the generation before is here")
+                return
+            await asyncio.sleep(0.05)
+
+    def _has_hosts(self, hosts: Collection[str]) -> bool:
+        if not hosts and self.hosts.serves():
+            return True
+        return (
+            self.complete
+            and all(feature.can_take_over() for feature in self._context.features)
+            and set(hosts) <= set(self.hosts.routed())
+        )
