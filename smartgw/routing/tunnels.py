@@ -14,8 +14,7 @@ RETURN_SECONDS: Final = 2.0
 HANDOVER_SECONDS: Final = 15.0
 """Time for which requests wait after a handover for the previous generation's tunnel hosts. A host
 has to find every worker of the new generation, which can take many dials."""
-
-
+PING_SECONDS: Final = 5.0
 NONCE_SECONDS: Final = 10.0
 
 

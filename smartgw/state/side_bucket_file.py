@@ -9,16 +9,14 @@ import logging
 import os
 import sqlite3
 from collections.abc import Collection
-from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os.record_file import RecordFile, connect
 from smartgw.state.desired import KeyValueEntry
 
 FILE: Final = "certificates.db"
 """The name of the file in `state.dir`."""
-_BUSY: Final = 0.1
-"""Seconds for which a write waits for that of another process: of the generation before."""
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS records
     (key TEXT PRIMARY KEY, revision INTEGER NOT NULL, time REAL NOT NULL, value BLOB NOT NULL);
@@ -31,29 +29,13 @@ INSERT OR IGNORE INTO bucket VALUES (1, '', 0);
 _log = logging.getLogger(__name__)
 
 
-def _connect(path: Path) -> sqlite3.Connection:
-    # If somebody has deleted the file, that is an error: an empty one would have no records.
-    place = f"{path.absolute().as_uri()}?mode=rw"
-    database = sqlite3.connect(place, timeout=_BUSY, isolation_level=None, uri=True)
-    database.execute("PRAGMA cache_size = -256")
-    return database
-
-
 def is_damage(error: sqlite3.Error) -> bool:
     """Return whether the file has to be renewed. Other errors may pass."""
     return type(error) is sqlite3.DatabaseError
 
 
-class RecordReader:
-    """Reads the file, as it is after the last complete write. All methods raise sqlite3.Error."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    @cached_property
-    def _read(self) -> sqlite3.Connection:
-        # Late: a worker that starts without the file still serves all that needs none.
-        return _connect(self.path)
+class RecordReader(RecordFile):
+    """Reads whole entries. All methods raise sqlite3.Error."""
 
     def get(self, key: str) -> KeyValueEntry | None:
         """Return a record, or None if there is none."""
@@ -65,17 +47,6 @@ class RecordReader:
         """Return all records."""
         rows = self._read.execute("SELECT key, value, revision, time FROM records")
         return [KeyValueEntry(*row) for row in rows]
-
-    def revisions(self, keys: Collection[str]) -> dict[str, int]:
-        """Return the revisions of those of these records that exist."""
-        marks = ", ".join("?" * len(keys))
-        question = f"SELECT key, revision FROM records WHERE key IN ({marks})"
-        return dict(self._read.execute(question, (*keys,)))
-
-    def close(self) -> None:
-        """Close the file."""
-        with contextlib.suppress(sqlite3.Error):
-            self._read.close()
 
 
 class KeptRecords(RecordReader):
@@ -98,7 +69,7 @@ class KeptRecords(RecordReader):
 
     def _open(self, path: Path) -> None:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        self._write = _connect(path)
+        self._write = connect(path)
         # Only `tidy` waits for the disk, in a thread.
         for pragma in ("journal_mode = WAL", "wal_autocheckpoint = 0", "synchronous = OFF"):
             self._write.execute(f"PRAGMA {pragma}")
@@ -192,12 +163,12 @@ class KeptRecords(RecordReader):
 
     def _column(self, query: str, *parameters: bytes) -> list[str]:
         """Return the single column of a query, on a connection of the calling thread."""
-        with contextlib.closing(_connect(self.path)) as database:
+        with contextlib.closing(connect(self.path)) as database:
             return [value for (value,) in database.execute(query, parameters)]
 
     def tidy(self) -> None:
         """Move the last writes from the log into the file, and wait for the disk."""
-        with contextlib.closing(_connect(self.path)) as database:
+        with contextlib.closing(connect(self.path)) as database:
             database.execute("PRAGMA busy_timeout = 0")
             for mode in ("PASSIVE", "TRUNCATE"):
                 database.execute(f"PRAGMA wal_checkpoint({mode})")

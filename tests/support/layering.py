@@ -108,7 +108,7 @@ PURE = {
     *("smartgw.features.remote.scope", "smartgw.features.remote.verify", "smartgw.state.tenants"),
     "smartgw.features.dashboard.tables",
     "smartgw.state.buckets",
-    *("smartgw.features.certificates.records", "smartgw.features.certificates.sites"),
+    *("smartgw.features.certificates.data.records", "smartgw.features.certificates.sites"),
     *("smartgw.base.hostnames", "smartgw.state.kinds", "smartgw.features.apps.rule_records"),
     *("smartgw.state.desired", "smartgw.state.interface", "smartgw.state.jetstream"),
     *("smartgw.features.dns.records", "smartgw.features.domains.records"),

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.vault import sealed_by
-from smartgw.features.certificates import records as certificate_records
+from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.dns.records import HEADS, ZoneHead
 from smartgw.state import jetstream
 from smartgw.state import kinds as records

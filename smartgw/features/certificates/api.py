@@ -17,7 +17,7 @@ from smartgw.features.probes.findings import fingerprint
 from smartgw.state.interface import Conflict, StateUnavailable
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.records import CertificateRecord
+    from smartgw.features.certificates.data.records import CertificateRecord
     from smartgw.features.certificates.wiring import OrderedCertificates
 
 

@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from smartgw.base.telemetry.metrics import Family, gauge
-from smartgw.features.certificates.records import CertificateRecord
+from smartgw.features.certificates.data.records import CertificateRecord
 
 SHOWN: Final = 3
 """Names without a certificate that status shows."""

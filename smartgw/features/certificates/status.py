@@ -11,10 +11,10 @@ from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateIn
 from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING, ends_in
+from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.features.certificates.hints import hint
 from smartgw.features.certificates.overview import state_of
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
-from smartgw.features.certificates.records import CertificateRecord
 from smartgw_certs.admission import Obstacle
 
 _BATCH: Final = 50

@@ -6,9 +6,9 @@ Only the wave told last can fail. Nothing is complete until every gateway has ac
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+from smartgw.features.rollouts.data.traffic import SideCount, is_worse
 from smartgw.features.rollouts.progress import RolloutProgress, RolloutState, WaveAnswer, WaveMember
 from smartgw.features.rollouts.strategy import ALL, Strategy, shares_by_wave
-from smartgw.features.rollouts.traffic import SideCount, is_worse
 
 ACTS: Final = ("start", "approve", "promote", "retry", "abort")
 _JUDGED: Final = (RolloutState.RUNNING, RolloutState.PAUSED)

@@ -14,9 +14,9 @@ from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
 from smartgw.features.rollouts.data.extension import TRIALS
+from smartgw.features.rollouts.data.traffic import MISROUTED, SideCount, total
 from smartgw.features.rollouts.records import FIRST
 from smartgw.features.rollouts.rollout import Pinned, Rollout, generation_of, under_way
-from smartgw.features.rollouts.traffic import MISROUTED, SideCount, total
 from smartgw.routing.canary import Trial
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.desired import Desired

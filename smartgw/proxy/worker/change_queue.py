@@ -11,7 +11,7 @@ spans tenants stays one batch. A suspension does not wait for its batch.
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Final, Protocol
@@ -40,8 +40,8 @@ _EVERYTHING: Final = "\0"
 class ChangeTarget(Protocol):
     """The data plane that a queue applies changes to."""
 
-    def take_apps(self, updates: Sequence[Update], gone: Sequence[str]) -> None:
-        """Add updates with compiled rules to the next routing table."""
+    def take_app(self, changed_id: str, update: Update | None) -> None:
+        """Add an update with compiled rules to the next routing table. None removes the id."""
 
     def publish_apps(self) -> None:
         """Activate the next routing table."""
@@ -136,7 +136,7 @@ class ChangeQueue:
         """Add updates to the next change, by id. None removes an app or a domain."""
         for changed_id, update in changes.items():
             if not self.loaded:
-                self._take(changed_id, self._compile(changed_id, update))
+                self._target.take_app(changed_id, self._compile(changed_id, update))
                 continue
             lane = self._lane(changed_id, update)
             batch = self._staged.get(lane)
@@ -233,7 +233,7 @@ class ChangeQueue:
                 for changed_id, update in batch.updates.items():
                     await self._pause_if_due()
                     began = time.monotonic()
-                    self._take(changed_id, update)
+                    self._target.take_app(changed_id, update)
                     self._busy_seconds += time.monotonic() - began
                 self._target.publish_apps()
                 self._end_suspensions(batch)
@@ -275,12 +275,6 @@ class ChangeQueue:
             cached = fingerprint, ruled(update, self._vault).policy.rules
             self._compiled[changed_id] = cached
         return replace(update, policy=replace(update.policy, rules=cached[1]), rules=None)
-
-    def _take(self, changed_id: str, update: Update | None) -> None:
-        if update is None:
-            self._target.take_apps((), (changed_id,))
-        else:
-            self._target.take_apps((update,), ())
 
     # ---- suspensions ----
 

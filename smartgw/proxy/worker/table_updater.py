@@ -15,7 +15,7 @@ from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
 from smartgw.proxy.worker.url_upstreams import UrlUpstreams
 from smartgw.routing.snapshot import Snapshot
-from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate, PlatformUpdate, RoutingTable
+from smartgw.routing.table import HostUpdate, PlatformUpdate, RoutingTable
 from smartgw.transport.downstream.listener import Listener
 
 POLL_SECONDS: Final = 0.005
@@ -173,22 +173,20 @@ class TableUpdater:
         for app_id in app_ids:
             self.urls.refresh(app_id)
 
-    def take_apps(self, updates: Sequence[Update], gone: Sequence[str]) -> None:
-        """Process updates whose rules are compiled. They take effect with `publish_apps`."""
+    def take_app(self, changed_id: str, update: Update | None) -> None:
+        """Process an update whose rules are compiled. It takes effect with `publish_apps`."""
         self._flush()
-        known: list[AppUpdate | DomainUpdate] = []
-        for update in updates:
-            if isinstance(update, PlatformUpdate):
-                self._platform = platform_plugins(update, self.vault)
-            else:
-                known.append(update)
-        self.table.register(known, gone)
-        for app_id in (*(one.app_id for one in known if isinstance(one, AppUpdate)), *gone):
-            self.urls.refresh(app_id)
-        self._settling.note(len(updates) + len(gone))
+        if update is None:
+            self.table.register((), (changed_id,))
+        elif isinstance(update, PlatformUpdate):
+            self._platform = platform_plugins(update, self.vault)
+        else:
+            self.table.register((update,), ())
+        self.urls.refresh(changed_id)
+        self._settling.note(1)
 
     def publish_apps(self) -> None:
-        """Activate all updates from `take_apps`."""
+        """Activate all updates from `take_app`."""
         self._proxy.filters.platform = self._platform
         snapshot = self.table.publish()
         replaced, self.table.replaced = self.table.replaced, []

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 import ngh2
 
 from smartgw.base.telemetry.labels import TunnelEnd
-from smartgw.routing.tunnels import AdmittedTunnel
+from smartgw.routing.tunnels import PING_SECONDS, AdmittedTunnel
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.http2_client import (
     ClientOwner,
@@ -22,7 +22,6 @@ from smartgw_hosts.tunnel.windows import (
     Windows,
 )
 
-PING_SECONDS: Final = 5.0
 _MAX_MISSED: Final = 3
 """PINGs in a row after which a silent tunnel ends. They are counted, for while this process stood
 still it could hear nothing."""

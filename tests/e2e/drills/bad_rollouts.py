@@ -15,7 +15,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.rollouts.traffic import has_new_rules
+from smartgw.features.rollouts.data.traffic import has_new_rules
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway
 from tests.support.raw_http import BadAnswer

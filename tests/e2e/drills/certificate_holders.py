@@ -23,7 +23,7 @@ from pathlib import Path
 import nats
 from nats.aio.msg import Msg
 
-from smartgw.features.certificates.records import CertificateRecord
+from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw_certs.lease import LOST_AFTER
 from tests.support.certs.pebble import Pebble
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from smartgw.base.vault import Vault
 from smartgw.features.apps.records import register
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw_certs.identifier import identifier

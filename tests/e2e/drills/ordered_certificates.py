@@ -22,7 +22,7 @@ import pytest
 
 from smartgw.base.vault import Vault
 from smartgw.commands import main as cli
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_authority
 from smartgw_hosts import keyfile
 from tests.support.certs.acme2certifier import SIGNS_AS, Acme2Certifier

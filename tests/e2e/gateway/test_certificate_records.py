@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.certificates.records import CertificateRecord, certificate_key, root_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
 from smartgw_certs.local import new_authority
 from tests.support.gateway import (
     BASE_DOMAIN,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.rollouts.traffic import has_new_rules
+from smartgw.features.rollouts.data.traffic import has_new_rules
 from tests.support.browser import Chromium
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.programs import run

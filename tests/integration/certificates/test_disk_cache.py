@@ -11,7 +11,7 @@ from pathlib import Path
 import nats
 import pytest
 
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import side_bucket as bucket_module
 from smartgw.state import watcher as follow
 from smartgw.state.desired import FullSync, KeyValueEntry

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from smartgw.features.rollouts.data.traffic import SideCount, has_new_rules
 from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
 from smartgw.features.rollouts.progress import WaveAnswer
 from smartgw.features.rollouts.strategy import Strategy
-from smartgw.features.rollouts.traffic import SideCount, has_new_rules
 from tests.support.cases.domains import Outcome, lines, run
 
 ANSWERS = {"ack": WaveAnswer.ACKED, "nack": WaveAnswer.REFUSED, "silent": WaveAnswer.SILENT}

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.features.certificates.records import CertificateRecord
+from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw_certs.refusals import Consequence, Then
 from smartgw_certs.schedule import DAY, HOUR, MINUTE
 

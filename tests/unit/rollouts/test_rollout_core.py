@@ -10,11 +10,11 @@ from smartgw.base.errors import Reason
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.health.traffic_history import TrafficHistory
+from smartgw.features.rollouts.data.traffic import MISROUTED
 from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
 from smartgw.features.rollouts.reports import Hearing
 from smartgw.features.rollouts.rollout import Rollout
 from smartgw.features.rollouts.strategy import Strategy
-from smartgw.features.rollouts.traffic import MISROUTED
 from smartgw.state.kinds import decode, encode, key_of
 from tests.support.cases.rollouts import ANSWERS, callers, happen, rollouts
 from tests.support.paths import DATA_DIR

@@ -16,7 +16,7 @@ from smartgw.features.certificates.acme.dns_challenge import DnsProofs
 from smartgw.features.certificates.acme.order_lease import HeldOrder, NotOrdered, in_thread
 from smartgw.features.certificates.acme.preflight import OwnLook
 from smartgw.features.certificates.acme.propagation import Witnesses
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site
 from smartgw.features.domains.names import is_wildcard

@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.base.settings.load import Settings
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.acme.order_lease import in_thread
-from smartgw.features.certificates.records import ACCOUNT, decode, encode, root_key
+from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable

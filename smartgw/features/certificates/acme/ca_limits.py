@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from smartgw.features.certificates.records import CertificateRecord
+from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.public_suffixes import registered
 from smartgw_certs.admission import Used

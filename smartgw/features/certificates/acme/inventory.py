@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
 from smartgw.state.desired import Desired
 from smartgw.state.side_bucket import RecordBucket

@@ -18,7 +18,7 @@ from smartgw.features.certificates.acme.dns_challenge import SPREAD, DnsProofs
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.order_lease import HeldOrder
 from smartgw.features.certificates.data.cache import SleepingCertificates
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import WILDCARD

@@ -21,14 +21,14 @@ from smartgw.features.certificates.acme.inventory import (
 from smartgw.features.certificates.acme.orders import RECHECK_SECONDS, OrderRunner
 from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
 from smartgw.features.certificates.acme.renewal_windows import RenewalWindows
-from smartgw.features.certificates.overview import Overview
-from smartgw.features.certificates.records import (
+from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
     NewerVersion,
     certificate_key,
     name_of,
 )
+from smartgw.features.certificates.overview import Overview
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import own_sites
 from smartgw.features.domains.scheduler import LookTurns

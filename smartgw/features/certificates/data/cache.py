@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os.record_file import RecordFile
 from smartgw.base.vault import Locked, Vault
-from smartgw.features.certificates.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.domains.names import WILDCARD
-from smartgw.state.side_bucket_file import RecordReader
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -32,7 +32,7 @@ class SleepingCertificates:
     def __init__(self, path: Path, vault: Vault) -> None:
         self.path = path
         self.locked = ""
-        self._records = RecordReader(path)
+        self._records = RecordFile(path)
         self._vault = vault
         self._awake: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
         self._found: dict[str, list[Certificate]] = {}
@@ -81,9 +81,9 @@ class SleepingCertificates:
         return certificate
 
     def _read(self, key: str) -> Certificate | None:
-        entry = self._records.get(key)
+        value = self._records.value(key)
         try:
-            record = CertificateRecord.decode(key, b"" if entry is None else entry.value or b"")
+            record = CertificateRecord.decode(key, value)
             if not record.chain:
                 return None
             return read(

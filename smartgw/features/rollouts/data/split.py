@@ -10,7 +10,7 @@ from dataclasses import replace
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.traffic_counts import SideKey
 from smartgw.base.vault import Vault
-from smartgw.features.rollouts.traffic import MISROUTED, has_new_rules
+from smartgw.features.rollouts.data.traffic import MISROUTED, has_new_rules
 from smartgw.proxy import edge, upstreams
 from smartgw.proxy.app_rules import platform_plugins, ruled
 from smartgw.proxy.filters import Filters
