@@ -184,3 +184,11 @@ def _check_a_label(label: str) -> None:
         raise ValueError(f"{shown(label)}: not an A-label by IDNA 2008 ({error})") from None
     if back != label:
         raise ValueError(f"{shown(label)}: not the A-label of its name, which is {back}")
+
+
+WILDCARD: Final = "*."
+
+
+def wildcard_of(name: str) -> str:
+    """Return the wildcard domain that matches a hostname."""
+    return WILDCARD + name.partition(".")[2]

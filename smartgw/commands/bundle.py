@@ -12,6 +12,7 @@ from smartgw.cli.client import GATEWAY, WHERE, action, ask_any, done, endpoints
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, plural, tell
 from smartgw.cli.parser import argument, between, checked
+from smartgw.features.apps.queries import changed_apps
 from smartgw.features.changes.cli.files import differing
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
@@ -66,7 +67,7 @@ def _make(args: argparse.Namespace) -> int:
 
 def _check(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
-    from smartgw.control.sync.nacks import missing_plugin
+    from smartgw.features.apps.queries import missing_plugin
     from smartgw.features.remote.verify import Addressee, TakenBundle
 
     load_kinds()
@@ -74,7 +75,7 @@ def _check(args: argparse.Namespace) -> int:
     try:
         seen = HighestSeen(args.seen, args.seen_version)
         taken = TakenBundle().then(_read(args.file), addressee, seen)
-        for app_id in sorted(taken.difference.apps) if args.plugins else ():
+        for app_id in sorted(changed_apps(taken.difference)) if args.plugins else ():
             file = missing_plugin(
                 taken.desired, app_id, lambda name: (args.plugins / name).is_file()
             )

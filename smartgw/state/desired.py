@@ -1,66 +1,29 @@
 """The shared state as an immutable value, with the owner of each name.
 
 Each write of the store creates the next `Desired`, at a cost that depends on the change. If two
-apps claim a name, the record with the lower revision gets it, so all gateways agree (contract 3.3).
+records claim a name, the one with the lower revision gets it, so all gateways agree (contract 3.3).
 """
 
 import base64
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from hashlib import blake2b
-from ipaddress import ip_network
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
-from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key, deployments_in, names_in
-from smartgw.features.apps.rule_records import (
-    PLATFORM,
-    RULES,
-    RulesHead,
-    RulesPart,
-    ruled_app,
-    rules_key,
-    rules_part_key,
-)
-from smartgw.features.dns.records import INVENTORY_ORIGIN, ZoneHead, ZonePart, origin_of_key
-from smartgw.features.domains.names import WILDCARD, wildcard_of
-from smartgw.features.domains.records import (
-    DOMAINS,
-    PROBERS,
-    DomainClaim,
-    DomainProber,
-    domain_key,
-    prober_key,
-)
-from smartgw.features.hosts.records import DRAINS, HostDrain
-from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.features.keys.records import key_key
-from smartgw.features.remote.records import GatewayApart
-from smartgw.features.rollouts.records import ROLLOUTS, RolloutPiece
-from smartgw.features.tenants.records import Tenant, tenant_key
-from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
-from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_id, domain_of
 from smartgw.state.disk.checksums import Checksums
-from smartgw.state.kinds import Record, Unreadable, decode, encode
-from smartgw_hosts.protocol.enrolment import Enrolment
+from smartgw.state.kinds import Kind, Record, Unreadable, decode, encode, kind_at, kind_for
 
-R = TypeVar("R", bound=Record)
+T = TypeVar("T")
 StateChange = Mapping[str, Record | None]
 """Records that are written as one, by key. None deletes a record (contract 16.2)."""
 
 _DIGEST_BYTES: Final = 16
 _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
-_DOMAIN_KEYS: Final = f"{DOMAINS}."
-_CLAIMING: Final = (f"{APPS}.", _DOMAIN_KEYS)
-"""What the keys of records begin with that claim names."""
-UNVERSIONED: Final = (f"{PROBERS}.", f"{ROLLOUTS}.")
-"""What the keys of records begin with that are the gateways' own notes. No version counts them."""
-_NO_APPS: Final[frozenset[str]] = frozenset()
+_EMPTY: Final[PersistentMap[str, Any]] = PersistentMap()
 _ENCODED: Final = b"~"
 """Begins a value in base64, in place of one that does not fit on a line."""
 
@@ -93,9 +56,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A record that this version cannot read. It stays in the store, and has no effect.
-
-    Only an app is closed by it: see `Desired.update`.
+    """A record that this version cannot read. It stays in the store, and usually has no effect.
 
     `newer`: a newer version wrote it.
     """
@@ -108,62 +69,53 @@ class Skipped:
     mark: int
 
 
-@dataclass(frozen=True, slots=True)
-class StateDifference:
-    """The difference between two versions of the shared state, removed items included.
+Entry = Stored | Skipped
 
-    Attributes:
-        apps: ids of apps whose record, names or rules changed, and of domains that moved
-            (`table.domain_id`). `PLATFORM`: the plugins for all apps changed.
-        zones: origins of the changed zones.
-        domains: keys of changed domain claims.
-        probers: keys of the changed records of gateways that check domains.
-        keys: ids of changed API keys.
-        rollouts: a rollout has changed.
-        drains: a host was drained, or is back in use.
-        written: the keys that each change wrote, by its last revision. 0: the change is unknown.
+
+def record_of(entry: Entry | None) -> Record | None:
+    """Return the record of a readable entry, or None."""
+    return entry.record if isinstance(entry, Stored) else None
+
+
+def is_newer(entry: Entry | None) -> bool:
+    """Return whether a newer version wrote an entry, so that this version must not change it."""
+    return isinstance(entry, Skipped) and entry.newer
+
+
+class Index(Generic[T]):
+    """Identifies a table that `Kind.index` hooks derive from the records.
+
+    `Draft.index` changes the table, and `Desired.index` reads it.
     """
 
-    apps: frozenset[str] = frozenset()
-    enrolments: bool = False
-    zones: frozenset[bytes] = frozenset()
-    domains: frozenset[str] = frozenset()
-    keys: frozenset[str] = frozenset()
-    probers: frozenset[str] = field(default=frozenset(), kw_only=True)
-    rollouts: bool = field(default=False, kw_only=True)
-    drains: bool = field(default=False, kw_only=True)
+
+@dataclass(frozen=True, slots=True)
+class StateDifference:
+    """The difference between two versions of the shared state, removed records included.
+
+    Attributes:
+        changed: The changed keys by the prefix of their kind, and the names that `Kind.index` hooks
+            have marked by their group.
+        written: The keys that each change wrote, by its last revision. 0: the change is unknown.
+    """
+
+    changed: Mapping[str, frozenset[str]] = field(default_factory=dict)
     written: Mapping[int, Sequence[str]] = field(default_factory=dict, compare=False)
 
-    @property
-    def secrets(self) -> bool:
-        """Whether a secret was written or deleted."""
-        return any(key.startswith(SECRETS) for keys in self.written.values() for key in keys)
-
-    @property
-    def linked_apps(self) -> list[frozenset[str]]:
-        """The groups of `apps` that were written atomically, and must take effect together."""
-        if not self.written or 0 in self.written:
-            return [self.apps] if len(self.apps) > 1 else []
-        groups = (
-            frozenset(filter(None, (app_of_key(key) or ruled_app(key) for key in keys)))
-            for keys in self.written.values()
-            if len(keys) > 1
-        )
-        return [group for group in groups if len(group) > 1]
+    def of(self, group: str) -> frozenset[str]:
+        """Return the changed keys of a kind, or the marked names of a group."""
+        return self.changed.get(group, frozenset())
 
     def __or__(self, other: "StateDifference") -> "StateDifference":
         """Return what differs in either, without `written`."""
-        names = (one.name for one in fields(self) if one.compare)
-        return StateDifference(
-            **{name: getattr(self, name) | getattr(other, name) for name in names}
-        )
+        groups = {*self.changed, *other.changed}
+        return StateDifference({group: self.of(group) | other.of(group) for group in groups})
 
     def __bool__(self) -> bool:
-        named = self.apps or self.zones or self.domains or self.probers or self.keys
-        return bool(named or self.enrolments or self.rollouts or self.drains)
+        return bool(self.changed)
 
 
-def value_of(stored: Stored | Skipped | None) -> bytes | None:
+def value_of(stored: Entry | None) -> bytes | None:
     """Return the value of a record as bundles have it, on one line. None without a record."""
     if stored is None:
         return None
@@ -173,7 +125,7 @@ def value_of(stored: Stored | Skipped | None) -> bytes | None:
     return stored.value if fits else _ENCODED + base64.b64encode(stored.value)
 
 
-def stored_of(key: str, value: bytes, revision: int, time: float) -> Stored | Skipped:
+def stored_of(key: str, value: bytes, revision: int, time: float) -> Entry:
     """Return the record of a value from `value_of`."""
     if value.startswith(_ENCODED):
         with suppress(ValueError):
@@ -188,12 +140,12 @@ class _LastSummed:
     """Records in one step: to sort more would keep other threads waiting."""
 
     def __init__(self) -> None:
-        self._last: tuple[PersistentMap[str, Stored | Skipped], Checksums] | None = None
+        self._last: tuple[PersistentMap[str, Entry], Checksums] | None = None
 
-    def of(self, records: PersistentMap[str, Stored | Skipped]) -> Checksums:
+    def of(self, records: PersistentMap[str, Entry]) -> Checksums:
         before, checksums = self._last or (PersistentMap(), Checksums())
         if records is not before:
-            keys = (key for key in records.differing(before) if not key.startswith(UNVERSIONED))
+            keys = (key for key in records.differing(before) if kind_at(key).versioned)
             while some := [*islice(keys, self._AT_ONCE)]:
                 found = ((key, records.get(key)) for key in some)
                 checksums = checksums.changed({key: value_of(one) for key, one in found})
@@ -213,18 +165,13 @@ class Desired:
         bucket: identity of the bucket that the revisions belong to.
         total: see `digest`.
         unreadable: keys of the `Skipped` records.
-        newer: the number of apps that a newer version wrote, whose names are unknown.
-        contested: the number of names that several apps claim.
+        newer: the number of records that a newer version wrote, and that may claim unknown names.
+        contested: the number of names that several records claim.
         lift: see `generation`.
-        rollouts: the id and the number of each piece of a rollout.
-        listed: the keys of the few records that writes look for, so that none walks all records.
-            These are secrets, rules that may name one, parts of rules, gateways apart,
-            catalogues, enrollment tokens, inventories, drains, and tenants' apps with unproven
-            hostnames.
-        deployed: for each app that serves a deployment, the number of catalogs that name it.
+        indexes: see `index` and `listed`.
     """
 
-    records: PersistentMap[str, Stored | Skipped] = field(default_factory=PersistentMap)
+    records: PersistentMap[str, Entry] = field(default_factory=PersistentMap)
     claims: PersistentMap[str, str | tuple[str, ...]] = field(default_factory=PersistentMap)
     revision: int = 0
     bucket: str = ""
@@ -233,9 +180,7 @@ class Desired:
     newer: int = 0
     contested: int = 0
     lift: int = field(default=0, kw_only=True)
-    rollouts: frozenset[tuple[str, int]] = field(default=frozenset(), kw_only=True)
-    listed: PersistentMap[str, None] = field(default_factory=PersistentMap, kw_only=True)
-    deployed: PersistentMap[str, int] = field(default_factory=PersistentMap, kw_only=True)
+    indexes: Mapping[object, PersistentMap[str, Any]] = field(default_factory=dict, kw_only=True)
     summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
 
     @property
@@ -252,7 +197,7 @@ class Desired:
 
     def record(self, key: str) -> Record | None:
         """Return the readable record under a key, or None."""
-        return _record(self.records.get(key))
+        return record_of(self.records.get(key))
 
     def differing(self, change: StateChange) -> dict[str, Record | None]:
         """Return a change without the records that are already as it wants them."""
@@ -285,233 +230,55 @@ class Desired:
         """The number of records that this version cannot read."""
         return len(self.unreadable)
 
-    def app(self, app_id: str) -> App | None:
-        """Return a registered app, or None."""
-        stored = self.stored(app_key(app_id))
-        return None if stored is None or not isinstance(stored.record, App) else stored.record
-
-    def tenant_of(self, app_id: str) -> str | None:
-        """Return the tenant of an app, or None if it is not registered."""
-        app = self.app(app_id)
-        return None if app is None else app.belongs_to
-
-    def is_catalog_only(self, app_id: str) -> bool:
-        """Return whether an app is closed because it serves a deployment (contract 13.14)."""
-        if app_id not in self.deployed:
-            return False
-        app = self.app(app_id)
-        return app is None or app.follows_catalogs
-
-    def is_internal(self, app_id: str) -> bool:
-        """Return whether an app is internal, by its own record or because of a catalog."""
-        app = self.app(app_id)
-        declared = app is not None and app.terms is not None and app.terms.internal
-        return declared or self.is_catalog_only(app_id)
-
-    def is_closed(self, app_id: str) -> bool:
-        """Return whether an app is internal or requires a credential."""
-        app = self.app(app_id)
-        declared = app is not None and app.terms is not None and app.terms.closed
-        return declared or self.is_catalog_only(app_id)
-
-    def is_tenant_suspended(self, tenant: str) -> bool:
-        """Return whether the operator has suspended a tenant (contract 16.16)."""
-        return _is_suspended_tenant(self.record(tenant_key(tenant)))
+    def get(self, key: str, model: type[T]) -> T | None:
+        """Return the readable record under a key if it is of this class, or None."""
+        found = self.records.get(key)
+        return (
+            found.record if isinstance(found, Stored) and isinstance(found.record, model) else None
+        )
 
     def stored(self, key: str) -> Stored | None:
-        """Return the record in force under a key (`records.app_key`, `records.enrolment_key`), or
-        None.
-        """
+        """Return the readable entry under a key, or None."""
         found = self.records.get(key)
         return found if isinstance(found, Stored) else None
-
-    def holder(self, name: str) -> str | None:
-        """Return the app that has a label or a hostname, or None."""
-        key = _first(self.claims.get(name))
-        return None if key is None else app_of_claim(key)
-
-    def server(self, hostname: str) -> str | None:
-        """Return the app that gets the requests for a hostname or custom domain, or None."""
-        key = _first(self.claims.get(hostname))
-        record = None if key is None else self.record(key)
-        if key is None or (isinstance(record, App) and self._yields(record, hostname)):
-            return self.holder(wildcard_of(hostname))
-        return app_of_claim(key)
-
-    def _yields(self, app: App, hostname: str) -> bool:
-        """Return whether a tenant's unproven hostname yields to another's proven wildcard."""
-        if app.belongs_to == DEFAULT_TENANT:
-            return False
-        holder = self.holder(wildcard_of(hostname))
-        return holder is not None and self.tenant_of(holder) != app.belongs_to
 
     def claimants(self, name: str) -> tuple[str, ...]:
         """Return the keys of the records that claim a name, the holder's first."""
         return _all(self.claims.get(name))
 
-    def claim(self, domain: str, app_id: str) -> DomainClaim | None:
-        """Return the claim of an app to a domain, or None."""
-        stored = self.stored(domain_key(domain, app_id))
-        return (
-            None if stored is None or not isinstance(stored.record, DomainClaim) else stored.record
-        )
+    def tenants_of(self, record: Record | None) -> tuple[str, ...]:
+        """Return the tenants that own a record. There are none if it is the platform's."""
+        if record is None:
+            return ()
+        kind = kind_for(record)
+        parent = kind.parent(kind.key(record))
+        return kind.tenants(record) if parent is None else self.tenants_of(self.record(parent))
 
-    def names(self, app: App) -> tuple[str | None, tuple[str, ...]]:
-        """Return the label and the hostnames that belong to an app.
+    def references(self, key: str) -> frozenset[str]:
+        """Return the keys of the records that the record under a key needs."""
+        record = self.record(key)
+        return frozenset(() if record is None else kind_at(key).references(self, record))
 
-        Names that others hold, or that another tenant's wildcard covers, are omitted.
-        """
-        label, key = app.served_label, app_key(app.app_id)
-        if label is not None and _first(self.claims.get(label)) != key:
-            label = None
-        held = (name for name in app.hostnames if _first(self.claims.get(name)) == key)
-        return label, tuple(name for name in held if not self._yields(app, name))
+    def index(self, index: Index[T]) -> PersistentMap[str, T]:
+        """Return a table that `Kind.index` hooks maintain."""
+        return self.indexes.get(index, _EMPTY)
 
-    def api_key(self, key_id: str) -> ApiKey | None:
-        """Return an API key, or None."""
-        stored = self.stored(key_key(key_id))
-        return None if stored is None or not isinstance(stored.record, ApiKey) else stored.record
+    def listed(self, prefix: str) -> PersistentMap[str, None]:
+        """Return the keys of the records that `Kind.listed` selects for one kind."""
+        return self.indexes.get(prefix, _EMPTY)
 
-    def rules(self, app_id: str) -> bytes | None:
-        """Return the rules of an app as JSON, or None without any.
-
-        They are empty if this version cannot read them. Requests may not pass then.
-        """
-        found = self.records.get(rules_key(app_id))
-        if found is None:
-            return None
-        head = _record(found)
-        if not isinstance(head, RulesHead):
-            return b""
-        parts = [self.stored(rules_part_key(app_id, name)) for name in head.parts]
-        pieces = [
-            part.record.content
-            for part in parts
-            if part is not None and isinstance(part.record, RulesPart)
-        ]
-        return head.content + b"".join(pieces) if len(pieces) == len(parts) else b""
-
-    def secret_keys(self, app_id: str) -> dict[str, str]:
-        """Return the keys of the secrets that the rules of an app name, by their names."""
-        names = secrets_in(self.rules(app_id))
-        tenant = self.tenant_of(app_id) if names else None
-        if tenant is None and app_id != PLATFORM:
-            return {}
-        return {name: secret_key(tenant, name) for name in names}
-
-    def secrets(self, app_id: str) -> tuple[Secret, ...]:
-        """Return those of these secrets that are there."""
-        found = map(self.record, self.secret_keys(app_id).values())
-        return tuple(secret for secret in found if isinstance(secret, Secret))
-
-    def using(self, secret_keys: Set[str]) -> Iterator[str]:
-        """Yield the apps whose rules name one of some secrets."""
-        for app_id in (ruled_app(key) for key in self.listed if key.startswith(RULES)):
-            if app_id is not None and not secret_keys.isdisjoint(self.secret_keys(app_id).values()):
-                yield app_id
-
-    def update(self, app_id: str) -> AppUpdate | DomainUpdate | PlatformUpdate | None:
-        """Return the update of an app or a domain for the routing table, or None if it is not
-        registered.
-        """
-        if app_id == PLATFORM:
-            return PlatformUpdate(self.rules(PLATFORM), self.secrets(PLATFORM))
-        if (domain := domain_of(app_id)) is not None:
-            key = _first(self.claims.get(domain))
-            has = key is not None and key.startswith(_DOMAIN_KEYS)
-            return DomainUpdate(domain, app_of_claim(key)) if key is not None and has else None
-        app = self.app(app_id)
-        if app is None:
-            return self._unreadable(app_id) or self._implicit(app_id)
-        label, hostnames = self.names(app)
-        exact = tuple(name.encode() for name in hostnames)
-        served = None if label is None else label.encode()
-        rules, tenant = self.rules(app_id), app.tenant or ""
-        secrets = self.secrets(app_id) if rules else ()
-        policy = _catalog_only_policy(app) if self.is_catalog_only(app_id) else app.policy
-        if self.is_tenant_suspended(app.belongs_to):
-            policy = replace(policy, state=AppState.SUSPENDED)
-        if rules and app.belongs_to != DEFAULT_TENANT:
-            granted = _networks_in(self.record(tenant_key(tenant)))
-            policy = replace(policy, networks=tuple(map(ip_network, granted)))
-        return AppUpdate(
-            app_id,
-            label=served,
-            hostnames=exact,
-            policy=policy,
-            rules=rules,
-            tenant=tenant,
-            secrets=secrets,
-        )
-
-    def _implicit(self, app_id: str) -> AppUpdate | None:
-        """Return the update that closes a deployed app without a record, or None."""
-        if app_id not in self.deployed:
-            return None
-        return AppUpdate(
-            app_id,
-            label=None,
-            hostnames=(),
-            policy=_catalog_only_policy(App(app_id)),
-            implicit=True,
-        )
-
-    def _unreadable(self, app_id: str) -> AppUpdate | None:
-        """Return the update of an app whose record cannot be read, or None without a record.
-
-        It is not as if it was not there: the app may be for few (14.3).
-        """
-        found = self.records.get(app_key(app_id))
-        if not isinstance(found, Skipped):
-            return None
-        label, hostnames = names_in(app_id, found.value)
-        free = tuple(name.encode() for name in hostnames if self.claims.get(name) is None)
-        served = label.encode() if label is not None and self.claims.get(label) is None else None
-        return AppUpdate(app_id, served, free, UNREADABLE_POLICY)
-
-    def all_of(self, kind: type[R]) -> Iterator[R]:
-        """Yield all records of a class, such as `App`, in arbitrary order; O(n)."""
+    def all_of(self, kind: type[T]) -> Iterator[T]:
+        """Yield all records of a class in arbitrary order; O(n)."""
         for stored in self.records.values():
             if isinstance(stored, Stored) and isinstance(stored.record, kind):
                 yield stored.record
 
-    def drains(self) -> list[HostDrain]:
-        """Return the drained hosts of all clusters."""
-        records = (self.record(key) for key in self.listed if key.startswith(DRAINS))
-        return [record for record in records if isinstance(record, HostDrain)]
-
     def whole(self) -> StateDifference:
         """Return the difference to an empty state; O(n)."""
-        domains = [
-            (key, stored.record)
-            for key, stored in self.records.items()
-            if isinstance(stored, Stored) and isinstance(stored.record, DomainClaim)
-        ]
-        return StateDifference(
-            apps=frozenset(
-                (
-                    *(app.app_id for app in self.all_of(App)),
-                    *self.deployed,
-                    *(app for app in map(app_of_key, self.unreadable) if app is not None),
-                    *(domain_id(name) for _, record in domains for name in claims_of(record)),
-                    *((PLATFORM,) if self.records.get(rules_key(PLATFORM)) is not None else ()),
-                )
-            ),
-            enrolments=True,
-            zones=frozenset(
-                origin
-                for origin in (
-                    *(head.origin for head in self.all_of(ZoneHead)),
-                    *map(origin_of_key, self.unreadable),
-                )
-                if origin is not None
-            ),
-            domains=frozenset(key for key, _ in domains),
-            keys=frozenset(key.key_id for key in self.all_of(ApiKey)),
-            probers=frozenset(prober_key(p.cluster, p.gateway) for p in self.all_of(DomainProber)),
-            rollouts=bool(self.rollouts),
-            drains=bool(self.drains()),
-        )
+        draft = Draft(Desired())
+        for key, entry in self.records.items():
+            draft.notify(kind_at(key), key, None, entry)
+        return draft.difference()
 
 
 class FullSync:
@@ -533,9 +300,13 @@ class FullSync:
         self.seen: set[str] = set()
         self.deleted: dict[str, int] = {}
 
-    def missed(self, key: str, stored: Stored | Skipped) -> bool:
+    def missed(self, key: str, stored: Entry) -> bool:
         """Return whether a record was deleted, at the end of the read."""
         return key not in self.seen and (self.replace or stored.revision <= self.floor)
+
+
+Affected = Callable[[Desired, Set[str]], Iterable[str]]
+"""Returns the names to mark in a finished state, given the causes. See `Draft.mark_later`."""
 
 
 class Draft:
@@ -543,26 +314,15 @@ class Draft:
 
     def __init__(self, base: Desired) -> None:
         self._base = base
-        self._records: MapBuilder[str, Stored | Skipped] = base.records.edit()
+        self._records: MapBuilder[str, Entry] = base.records.edit()
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
-        self._listed = base.listed.edit()
-        self._deployed = base.deployed.edit()
+        self._indexes: dict[object, MapBuilder[str, Any]] = {}
         self._total = base.total
         self._newer = base.newer
         self._unreadable: set[str] | frozenset[str] = base.unreadable
         self._contested = base.contested
-        self._apps: set[str] = set()
-        self._enrolments = False
-        self._drains = False
-        self._zones: set[bytes] = set()
-        self._domains: set[str] = set()
-        self._probers: set[str] = set()
-        self._keys: set[str] = set()
-        self._rollouts = base.rollouts
-        self._secrets: set[str] = set()
-        self._changed_tenants: set[str] = set()  # keys of those whose apps are served differently
-        self._wildcards: set[str] = set()
-        self._moved: set[str] = set()
+        self._changed: defaultdict[str, set[str]] = defaultdict(set)
+        self._deferred: defaultdict[tuple[str, Affected], set[str]] = defaultdict(set)
         self._written: dict[int, list[str]] = {}
         self.revision = base.revision
         self.lift = base.lift
@@ -595,7 +355,7 @@ class Draft:
         self._written.setdefault(0 if replacing else entry.commit or revision, []).append(key)
         return True
 
-    def keep(self, key: str, stored: Stored | Skipped | None) -> None:
+    def keep(self, key: str, stored: Entry | None) -> None:
         """Add a record that is already decoded. None removes it."""
         self._written.setdefault(0, []).append(key)
         self._put(key, self._records.get(key), stored)
@@ -626,47 +386,46 @@ class Draft:
             newer=self._newer,
             contested=self._contested,
             lift=self.lift,
-            rollouts=self._rollouts,
-            listed=self._listed.done(),
-            deployed=self._deployed.done(),
+            indexes={
+                **self._base.indexes,
+                **{index: table.done() for index, table in self._indexes.items()},
+            },
             summed=self._base.summed,
         )
-        if self._secrets:
-            self._apps.update(desired.using(self._secrets))
-        if self._changed_tenants:
-            # O(n), but only the operator can suspend a tenant or change its networks.
-            self._apps.update(
-                app.app_id
-                for app in desired.all_of(App)
-                if tenant_key(app.belongs_to) in self._changed_tenants
-            )
-        if self._wildcards or self._moved:
-            self._apps.update(self._below_changed_wildcards(desired))
-        return desired, StateDifference(
-            apps=frozenset(self._apps),
-            enrolments=self._enrolments,
-            zones=frozenset(self._zones),
-            domains=frozenset(self._domains),
-            keys=frozenset(self._keys),
-            probers=frozenset(self._probers),
-            written=self._written,
-            rollouts=self._rollouts is not self._base.rollouts,
-            drains=self._drains,
-        )
+        for (group, affected), causes in self._deferred.items():
+            self._changed[group].update(affected(desired, causes))
+        return desired, self.difference()
 
-    def _below_changed_wildcards(self, desired: Desired) -> Iterator[str]:
-        """Yield the apps with a hostname below a wildcard that has changed its app or tenant."""
-        for key in desired.listed:
-            app = desired.record(key)
-            if isinstance(app, App) and any(
-                wildcard in self._wildcards or desired.holder(wildcard) in self._moved
-                for wildcard in map(wildcard_of, app.hostnames)
-            ):
-                yield app.app_id
+    def difference(self) -> StateDifference:
+        """Return what has changed so far."""
+        changed = {group: frozenset(names) for group, names in self._changed.items() if names}
+        return StateDifference(changed, self._written)
+
+    # ---- for `Kind.index` hooks ----
+
+    def index(self, index: Index[T] | str) -> MapBuilder[str, T]:
+        """Return a derived table for changing it. A prefix stands for `Desired.listed`."""
+        if index not in self._indexes:
+            self._indexes[index] = self._base.indexes.get(index, _EMPTY).edit()
+        return self._indexes[index]
+
+    def mark(self, group: str, name: str) -> None:
+        """Add a name to a group of the difference. A group must not be the prefix of a kind."""
+        self._changed[group].add(name)
+
+    def mark_later(self, group: str, affected: Affected, cause: str) -> None:
+        """Mark what `affected` returns for the finished state. It runs once for all its causes."""
+        self._deferred[group, affected].add(cause)
+
+    def notify(self, kind: Kind[Any], key: str, old: Entry | None, new: Entry | None) -> None:
+        """Add a changed key to the difference, and call the `index` hook of its kind."""
+        self._changed[kind.prefix].add(key)
+        if kind.index is not None:
+            kind.index(self, key, old, new)
 
     # ---- what was read already ----
 
-    def stored(self, key: str) -> Stored | Skipped | None:
+    def stored(self, key: str) -> Entry | None:
         """Return the present record under a key."""
         return self._records.get(key)
 
@@ -674,7 +433,10 @@ class Draft:
         """Return the keys of the records that claim a name, the holder's first."""
         return _all(self._claims.get(name))
 
-    def _put(self, key: str, old: Stored | Skipped | None, new: Stored | Skipped | None) -> None:
+    def _put(self, key: str, old: Entry | None, new: Entry | None) -> None:
+        if old is None and new is None:
+            return
+        kind = kind_at(key)
         if old is not None:
             self._total = (self._total - old.mark) % _MODULUS
         if new is None:
@@ -682,77 +444,29 @@ class Draft:
         else:
             self._records.put(key, new)
             self._total = (self._total + new.mark) % _MODULUS
-        for stored, sign in ((old, -1), (new, 1)):
-            if isinstance(stored, Skipped):
-                self._newer += sign * (stored.newer and key.startswith(_CLAIMING))
         if isinstance(old, Skipped) or isinstance(new, Skipped):
-            # Few, as a rule: so they are copied once for each Desired in which one is otherwise.
+            # Unreadable records are rare, so the set is copied only when one of them changes.
             if isinstance(self._unreadable, frozenset):
                 self._unreadable = set(self._unreadable)
             (self._unreadable.add if isinstance(new, Skipped) else self._unreadable.discard)(key)
-            if (origin := origin_of_key(key)) is not None:
-                self._zones.add(origin)
-            if (app_id := ruled_app(key) or app_of_key(key)) is not None:
-                self._apps.add(app_id)
-        before, after = _record(old), _record(new)
-        if _networks_in(before) != _networks_in(after):
-            self._changed_tenants.add(key)
-        if _is_suspended_tenant(before) != _is_suspended_tenant(after):
-            self._changed_tenants.add(key)
-        self._count_deployments(stored_deployments(key, old), stored_deployments(key, new))
-        if _is_listed(after):
-            self._listed.put(key, None)
-        else:
-            self._listed.drop(key)
-        for record in (before, after):
-            if isinstance(record, App):
-                self._apps.add(record.app_id)
-            elif isinstance(record, Enrolment | EnrolmentToken):
-                self._enrolments = True
-            elif isinstance(record, DomainClaim):
-                self._domains.add(key)
-            elif isinstance(record, DomainProber):
-                self._probers.add(key)
-            elif isinstance(record, HostDrain):
-                self._drains = True
-            elif isinstance(record, ApiKey):
-                self._keys.add(record.key_id)
-            elif isinstance(record, RolloutPiece):
-                piece = {(record.rollout_id, record.number)}
-                self._rollouts = self._rollouts - piece if after is None else self._rollouts | piece
-            elif isinstance(record, Secret):
-                self._secrets.add(key)
-            elif isinstance(record, RulesHead):
-                self._apps.add(record.app_id)
-            elif isinstance(record, RulesPart):
-                # Mostly its head is yet to come, or has gone.
-                head = _record(self._records.get(rules_key(record.app_id)))
-                if isinstance(head, RulesHead) and record.name in head.parts:
-                    self._apps.add(record.app_id)
-            elif isinstance(record, ZoneHead | ZonePart):
-                self._zones.add(record.origin)
-        had, has = claims_of(before), claims_of(after)
-        if key.startswith(_DOMAIN_KEYS):
-            self._apps.update(map(domain_id, (*had, *has)))
-            self._wildcards.update(name for name in {*had} ^ {*has} if name.startswith(WILDCARD))
-        elif isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
-            self._moved.add(after.app_id)
-        for name in set(had).difference(has) if had else ():
-            self._claim(name, key, holds=False)
-        for name in self._claims.put_new(has, key):
-            self._claim(name, key, holds=True)
-
-    def _count_deployments(self, before: frozenset[str], after: frozenset[str]) -> None:
-        """Apply the change of one catalog to `Desired.deployed`."""
-        for app_id in before ^ after:
-            old = self._deployed.get(app_id) or 0
-            new = old + 1 if app_id in after else old - 1
-            if new:
-                self._deployed.put(app_id, new)
-            else:
-                self._deployed.drop(app_id)
-            if not old or not new:
-                self._apps.add(app_id)
+            if kind.claims is not None:
+                self._newer += is_newer(new) - is_newer(old)
+        self.notify(kind, key, old, new)
+        before, after = record_of(old), record_of(new)
+        if kind.listed is not None:
+            was_listed = before is not None and kind.listed(before)
+            if was_listed != (after is not None and kind.listed(after)):
+                listed: MapBuilder[str, None] = self.index(kind.prefix)
+                if was_listed:
+                    listed.drop(key)
+                else:
+                    listed.put(key, None)
+        if kind.claims is not None:
+            has = () if after is None else kind.claims(after)
+            for name in () if before is None else set(kind.claims(before)).difference(has):
+                self._claim(name, key, holds=False)
+            for name in self._claims.put_new(has, key):
+                self._claim(name, key, holds=True)
 
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
         """Add or remove a claim to a name that is claimed already."""
@@ -768,54 +482,15 @@ class Draft:
         self._claims.put(name, after[0] if len(after) == 1 else tuple(after))
         if before[0] != after[0]:
             for holder in (before[0], after[0]):
-                domain = holder.startswith(_DOMAIN_KEYS)
-                self._apps.add(domain_id(name) if domain else app_of_claim(holder))
+                if (index := kind_at(holder).index) is not None:
+                    index(self, holder, self._records.get(holder), self._records.get(holder))
 
     def _seniority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
 
 
-def deployments_of(record: Record | None) -> frozenset[str]:
-    """Return the other apps that a catalog sends calls to. It is empty for any other record."""
-    if not isinstance(record, App) or record.terms is None or record.terms.catalogue is None:
-        return _NO_APPS
-    models = record.terms.catalogue.models.values()
-    return frozenset(one.app_id for some in models for one in some) - {record.app_id}
-
-
-def stored_deployments(key: str, stored: Stored | Skipped | None) -> frozenset[str]:
-    """Return `deployments_of` a stored record. An unreadable catalog still closes its apps."""
-    if isinstance(stored, Skipped) and (app_id := app_of_key(key)) is not None:
-        return deployments_in(stored.value) - {app_id}
-    return deployments_of(_record(stored))
-
-
-def _catalog_only_policy(app: App) -> AppPolicy:
-    return replace(app.as_internal().policy, catalog_only=True)
-
-
-def _is_suspended_tenant(record: Record | None) -> bool:
-    return isinstance(record, Tenant) and record.suspended
-
-
-def _networks_in(record: Record | None) -> tuple[str, ...]:
-    return record.networks if isinstance(record, Tenant) else ()
-
-
-def _is_listed(record: Record | None) -> bool:
-    if isinstance(record, ZonePart):
-        return record.origin == INVENTORY_ORIGIN
-    if isinstance(record, RulesHead):
-        return bool(record.parts or secrets_in(record.content))
-    if isinstance(record, App):
-        if record.hostnames and record.belongs_to != DEFAULT_TENANT:
-            return True
-        return record.terms is not None and record.terms.catalogue is not None
-    return isinstance(record, (Secret, RulesPart, GatewayApart, EnrolmentToken, HostDrain))
-
-
-def _read(entry: KeyValueEntry) -> Stored | Skipped:
+def _read(entry: KeyValueEntry) -> Entry:
     assert entry.value is not None
     mark = mark_of(entry.key, entry.revision, entry.value)
     try:
@@ -834,24 +509,6 @@ def mark_of(key: str, revision: int, value: bytes) -> int:
     """Return the contribution of a record to the digest."""
     text = b"%b\0%d\0%b" % (key.encode(), revision, value)
     return int.from_bytes(blake2b(text, digest_size=_DIGEST_BYTES).digest(), "big")
-
-
-def claims_of(record: Record | None) -> tuple[str, ...]:
-    """Return the unique names that a record claims."""
-    return record.claims if isinstance(record, App | DomainClaim) else ()
-
-
-def app_of_claim(key: str) -> str:
-    """Return the app of a record that claims names. It is the last part of the key, in hex."""
-    return bytes.fromhex(key.rpartition(".")[2]).decode()
-
-
-def _record(stored: Stored | Skipped | None) -> Record | None:
-    return stored.record if isinstance(stored, Stored) else None
-
-
-def _first(claim: str | tuple[str, ...] | None) -> str | None:
-    return claim[0] if isinstance(claim, tuple) else claim
 
 
 def _all(claim: str | tuple[str, ...] | None) -> tuple[str, ...]:

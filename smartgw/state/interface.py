@@ -19,6 +19,8 @@ MAX_CHANGE: Final = 1_000
 ChangePlan = Callable[[Desired], StateChange]
 ChangeCheck = Callable[[Desired, StateChange], None]
 """Gets the state and a change of it. Raises ChangeRefused to prevent the change."""
+Prerequisite = Callable[[Desired, StateChange], StateChange]
+"""Gets the state and a change of it. Returns records to store with the change, or before it."""
 
 
 @dataclass(slots=True)

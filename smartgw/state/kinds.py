@@ -8,9 +8,13 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar
 
+from smartgw.base.reserved_names import Reserved
 from smartgw_hosts.protocol.strict_json import parse_object
+
+if TYPE_CHECKING:
+    from smartgw.state.desired import Desired, Draft, Entry, StateChange
 
 VERSION: Final = 2
 """The highest format version that this gateway reads."""
@@ -22,6 +26,8 @@ MAX_VALUES: Final = 4096
 Record: TypeAlias = object
 """An immutable value whose class is the `model` of a `Kind`."""
 R = TypeVar("R")
+HasFile = Callable[[str], bool]
+"""Returns whether a file is in `plugins.dir`."""
 
 
 class Unreadable(ValueError):
@@ -33,8 +39,35 @@ class Unreadable(ValueError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Staging:
+    """How a gateway holds back a change that it refuses (contract 16.3, 16.4).
+
+    The facts of a record are the fields that take effect at once even then. By default there are
+    none.
+
+    Attributes:
+        with_facts: Returns the first record with the facts of the second.
+        with_narrower_facts: The same, but only with the facts that let fewer requests in.
+        with_later_facts: Returns the first record with the facts that changed between the second
+            and the third.
+        missing_file: Returns a plugin file that the record under a key needs and the gateway lacks.
+            Only a kind that has this hook can make a worker crash.
+        locked: Yields the key of each secret that the gateway cannot decrypt, with the key of each
+            record that needs it. The second argument tells whether a sealed value can be decrypted.
+    """
+
+    with_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
+    with_narrower_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
+    with_later_facts: Callable[[Any, Any, Any], Record | None] = lambda old, _before, _after: old
+    missing_file: "Callable[[Desired, str, HasFile], str | None] | None" = None
+    locked: "Callable[[Desired, Callable[[str], bool]], Iterable[tuple[str, str]]]" = lambda *_: ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Kind(Generic[R]):
     """Tells the shared state how to handle one class of records.
+
+    Most kinds need only the attributes up to `tenants`.
 
     Attributes:
         prefix: The first word of the keys, such as `apps`.
@@ -46,6 +79,28 @@ class Kind(Generic[R]):
         version_of: Returns the format version that is needed to read a record.
         describe: Turns the part of a key after the prefix into text for people. If it is None or
             raises ValueError, the key is shown.
+        tenants: Returns the tenants that own a record, or none for the platform.
+        parent: Returns the key of the record whose tenants own the record under a key, or None.
+        references: Returns the keys of the records that a record needs.
+        listed: Returns whether `Desired.listed` includes a record. List the few records that writes
+            look for, so that no write has to scan the whole state.
+        index: Gets a draft, a key, and its old and new entry. Updates the feature's indexes, and
+            marks what else the change affects. Both entries are the same one if the record only
+            gained or lost a contested name.
+        claims: Returns the names that only one record in the whole state may have.
+        claimant: Returns the ID under which errors name the claiming record under a key.
+        check_names: Raises NameTaken if a record claims a reserved name.
+        implied: Returns more records that a change of any kind must write. They skip the checks,
+            because the author need not have the right to write them.
+        frees_quota: Returns whether a tenant's write, or with None a deletion, is safe even if
+            other records change at the same time.
+        parts: Returns the keys of the records that hold the rest of a large record.
+        is_part: The records have no effect until the record that lists them is written.
+        history: For how long the bucket keeps earlier versions. `kept` allows a rollback of a
+            deletion.
+        versioned: False for the gateways' own notes, which bundles and checksums omit.
+        baseline: Even gateways that do not report their formats can read version 1.
+        staging: None if a change always takes effect at once.
     """
 
     prefix: str
@@ -56,6 +111,22 @@ class Kind(Generic[R]):
     version: int = 1
     version_of: Callable[[R], int] = lambda _: 1
     describe: Callable[[str], str] | None = None
+    tenants: Callable[[R], tuple[str, ...]] = lambda _: ()
+    parent: Callable[[str], str | None] = lambda _: None
+    references: "Callable[[Desired, R], Iterable[str]]" = lambda *_: ()
+    listed: Callable[[R], bool] | None = None
+    index: "Callable[[Draft, str, Entry | None, Entry | None], None] | None" = None
+    claims: Callable[[R], tuple[str, ...]] | None = None
+    claimant: Callable[[str], str] = str
+    check_names: Callable[[R, Reserved], None] = lambda *_: None
+    implied: "Callable[[Desired, StateChange], StateChange] | None" = None
+    frees_quota: Callable[[R | None], bool] = lambda record: record is None
+    parts: Callable[[R], Iterable[str]] = lambda _: ()
+    is_part: bool = False
+    history: Literal["none", "until_deleted", "kept"] = "until_deleted"
+    versioned: bool = True
+    baseline: bool = False
+    staging: Staging | None = None
 
 
 _UNKNOWN: Final = Kind(prefix="", model=object, key=str, read=dict, write=vars)
@@ -112,6 +183,12 @@ def kind_for(record: Record) -> Kind[Any]:
 def key_of(record: Record) -> str:
     """Return the key of a record."""
     return kind_for(record).key(record)
+
+
+def claims_of(record: Record | None) -> tuple[str, ...]:
+    """Return the unique names that a record claims."""
+    claims = None if record is None else kind_for(record).claims
+    return () if claims is None else claims(record)
 
 
 def form_of(record: Record) -> int:

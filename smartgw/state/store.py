@@ -10,29 +10,21 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Container, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.problem import PartFault
-from smartgw.features.apps.exposure import keep_internal
-from smartgw.features.apps.records import APPS, App
-from smartgw.features.apps.rule_records import RULE_PARTS, RULES
-from smartgw.features.changes.managers import Inventories, created_keys, is_live
-from smartgw.features.dns.records import PARTS, is_inventory
-from smartgw.features.hosts.records import ENROLMENTS
-from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state import jetstream
 from smartgw.state.desired import (
     Desired,
     Skipped,
     StateChange,
     Stored,
-    app_of_claim,
-    claims_of,
+    is_newer,
     mark_of,
+    record_of,
 )
 from smartgw.state.interface import (
     MAX_CHANGE,
@@ -43,13 +35,14 @@ from smartgw.state.interface import (
     Conflict,
     NameTaken,
     PastWrite,
+    Prerequisite,
     StateUnavailable,
     authorship,
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue
-from smartgw.state.kinds import Record, encode, key_of, kind_of, subject_of
+from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, subject_of
 from smartgw.state.problems import NAMES_CONTESTED, STATE_DOWN, STATE_UNREADABLE, STATE_UNREPLICATED
 from smartgw.state.requests import AnswerLost, BusRequests
 from smartgw.state.tenant_queue import TenantQueue
@@ -74,10 +67,6 @@ _UNCONFIRMED: Final = 512 << 10
 """Bytes of a batch that are sent before an answer is awaited. The bus buffers 1 MiB."""
 _LOST_BEFORE_TURN: Final = 2
 """Attempts of a batch that other writes have overtaken, before it asks for a `TURN`."""
-_WITH_HISTORY: Final = frozenset((APPS, RULES, RULE_PARTS, ENROLMENTS))
-"""Kinds whose earlier versions outlive a deletion, so that it can be rolled back."""
-_PARTS: Final = frozenset((RULE_PARTS, PARTS))
-"""Kinds that change nothing until their head is written."""
 
 T = TypeVar("T")
 
@@ -117,6 +106,7 @@ class Store:
     ) -> None:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
+        self.prerequisites: list[Prerequisite] = []
         self._bus = bus
         self._name = bucket
         self._replicas = replicas
@@ -140,7 +130,6 @@ class Store:
         self._sending = asyncio.Semaphore(_MOST_SENT)
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
-        self._inventories = Inventories()
         self._write_fault = ""
         self._counters = dict.fromkeys(("writes", "conflicts", "unavailable"), 0)
 
@@ -306,7 +295,7 @@ class Store:
     async def _write(self, record: Record, expect: int | None, way: _Way) -> Stored:
         key, value = key_of(record), encode(record)
         deleted = 0
-        claiming = fresh = disowned = False
+        claiming = fresh = prepared = False
         try:
             while True:
                 try:
@@ -325,16 +314,15 @@ class Store:
                     # Another gateway may have written something else meanwhile.
                     fresh = await self._look()
                     continue
-                creates = is_live(record) and not (
-                    isinstance(found, Stored) and is_live(found.record)
-                )
-                if creates and not disowned and self._inventories.at(self.desired).manager_of(key):
-                    disowned = True
+                if not prepared and self._prerequisites(
+                    self._view.current() or self.desired, {key: record}
+                ):
+                    prepared = True
                     await self._commit(
-                        lambda now: self._disown(now, {key: record}), _Way(), dry_run=False
+                        lambda now: self._prerequisites(now, {key: record}), _Way(), dry_run=False
                     )
                     continue
-                if await self._keep_internal({key: record}):
+                if await self._write_implied({key: record}):
                     continue
                 if alone and not claiming:
                     await self._claiming.acquire()
@@ -373,13 +361,13 @@ class Store:
             if found is None or bucket is None:
                 return None
             self._check(self._view.current() or self.desired, {key: None})
-            if await self._keep_internal({key: None}):
+            if await self._write_implied({key: None}):
                 continue
             history = _history(key, found)
             if _by_tenant(key, None):
                 seen = self._follower.seen
                 headers = jetstream.put_headers(jetstream.DELETION, history, of_bucket=seen)
-            elif kind_of(key) in _WITH_HISTORY:
+            elif kind_at(key).history == "kept":
                 headers = jetstream.put_headers(jetstream.DELETION, history, of_key=found.revision)
             else:
                 headers = jetstream.delete_headers(bucket, history, of_key=found.revision)
@@ -403,11 +391,11 @@ class Store:
                 await asyncio.sleep(UNDER_WAY)
                 continue
             change = desired.differing(plan(desired))
-            change = {**self._disown(desired, change), **change}
+            change = {**self._prerequisites(desired, change), **change}
             alone = self._check_whole(desired, change)
             # Added after the checks, because the author need not have the right to write these.
-            if internal := keep_internal(desired, change):
-                change = {**change, **internal}
+            if implied := _implied(desired, change):
+                change = {**change, **implied}
                 alone = True
             if dry_run or not change:
                 return Committed(desired.generation, desired, change)
@@ -425,11 +413,11 @@ class Store:
                 self._credit("", revision)
                 return Committed(revision + desired.lift, desired, change)
 
-    async def _keep_internal(self, change: StateChange) -> bool:
-        """Mark one app as internal that a write would open. Return False if there is none."""
+    async def _write_implied(self, change: StateChange) -> bool:
+        """Write one record that a change implies. Return False if there is none."""
 
         def plan(desired: Desired) -> StateChange:
-            return dict(islice(keep_internal(desired, change).items(), 1))
+            return dict(islice(_implied(desired, change).items(), 1))
 
         if not plan(self._view.current() or self.desired):
             return False
@@ -437,12 +425,10 @@ class Store:
             await self._commit(plan, _Way(), dry_run=False)
         return True
 
-    def _disown(self, desired: Desired, change: StateChange) -> StateChange:
-        """Return the inventories that must forget an earlier record which a change recreates."""
-        by = authorship()
-        if by is not None and by.assigns_managers:
-            return {}
-        return self._inventories.at(desired).assign(dict.fromkeys(created_keys(desired, change)))
+    def _prerequisites(self, desired: Desired, change: StateChange) -> StateChange:
+        return dict(
+            chain.from_iterable(plan(desired, change).items() for plan in self.prerequisites)
+        )
 
     async def _ask_for_turn(self) -> int:
         """Ask all other writers to wait. Return the revision of that request."""
@@ -466,14 +452,15 @@ class Store:
             message = f"the change needs {len(change):,} records; write {MAX_CHANGE:,} at most"
             raise ChangeRefused("too_many_records", message)
         alone = any(_by_tenant(key, record) for key, record in change.items())
-        alone |= any(map(is_inventory, change))  # or two managers could adopt the same record
+        # Parts are replaced only if they stand alone, and those may depend on each other.
+        alone |= any(kind_at(key).is_part for key in change)
         claimed: dict[str, str] = {}
         for key, record in change.items():
             found = self._found(key, None)
             alone |= record is None or self._claims(record, found, change) or found is None
             for name in claims_of(record):
                 if claimed.setdefault(name, key) != key:
-                    raise NameTaken(name, app_of_claim(claimed[name]))
+                    raise _name_taken(name, claimed[name])
         self._check(desired, change)
         return alone
 
@@ -527,7 +514,7 @@ class Store:
 
     def _credit(self, key: str, revision: int) -> None:
         """Tell the call that has written which generation it made."""
-        if (by := authorship()) is not None and kind_of(key) not in _PARTS:
+        if (by := authorship()) is not None and not kind_at(key).is_part:
             by.generation = revision + self.desired.lift
 
     async def _send(
@@ -599,8 +586,7 @@ class Store:
         self._followed()
         found = self._view.at(key)
         revision = 0 if found is None else found.revision
-        newer = isinstance(found, Skipped) and found.newer
-        if newer or (expect is not None and expect != revision):
+        if is_newer(found) or (expect is not None and expect != revision):
             raise Conflict(revision)
         return found
 
@@ -614,14 +600,13 @@ class Store:
         claims = claims_of(record)
         if not claims:
             return False
-        had = claims_of(found.record if isinstance(found, Stored) else None)
-        if isinstance(record, App):
-            self._check_reserved(record)
+        had = claims_of(record_of(found))
         key = key_of(record)
+        kind_at(key).check_names(record, self.reserved)
         for name in claims:
             for holder in self._view.claimants(name):
                 if holder != key and holder not in replaced:
-                    raise NameTaken(name, app_of_claim(holder))
+                    raise _name_taken(name, holder)
         new = any(name not in had for name in claims)
         if new and (newer := self.desired.newer):
             raise StateUnavailable(
@@ -630,16 +615,14 @@ class Store:
             )
         return new
 
-    def _check_reserved(self, app: App) -> None:
-        """Raise NameTaken for a reserved name."""
-        label = app.served_label
-        if label is not None and self.reserved.has_label(label):
-            raise NameTaken(label, None)
-        for name in app.hostnames:
-            if self.reserved.has_hostname(name):
-                below = (zone[1:] for zone in self.reserved.zones if name.endswith(zone))
-                base = None if name in self.reserved.hostnames else next(below, None)
-                raise NameTaken(name, None, base=base)
+
+def _name_taken(name: str, holder: str) -> NameTaken:
+    return NameTaken(name, kind_at(holder).claimant(holder))
+
+
+def _implied(desired: Desired, change: StateChange) -> StateChange:
+    hooks = filter(None, (kind.implied for kind in all_kinds()))
+    return dict(chain.from_iterable(hook(desired, change).items() for hook in hooks))
 
 
 def _by_tenant(key: str, record: Record | None) -> bool:
@@ -649,13 +632,12 @@ def _by_tenant(key: str, record: Record | None) -> bool:
     with that id.
     """
     by = authorship()
-    if by is None or by.rights.sees(None) or kind_of(key) in _PARTS:
+    if by is None or by.rights.sees(None) or kind_at(key).is_part:
         return False
-    frees = record is None or (isinstance(record, ApiKey) and record.revoked is not None)
-    return not frees or kind_of(key) in (APPS, RULES)
+    return not kind_at(key).frees_quota(record)
 
 
 def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:
-    by = None if kind_of(key) in _PARTS else authorship()
+    by = None if kind_at(key).is_part else authorship()
     fields = jetstream.history_fields(0 if found is None else found.revision, by)
-    return fields | jetstream.ROLLUP if kind_of(key) == SECRETS else fields
+    return fields | jetstream.ROLLUP if kind_at(key).history == "none" else fields

@@ -6,6 +6,7 @@ import json
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
@@ -14,6 +15,7 @@ from smartgw.app import feature_classes
 from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.load import Settings
 from smartgw.control.workers.data_plane import DataPlane
+from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import RulesHead, RulesPart, cut
 from smartgw.features.dns.records import ID_BYTES, part_name
@@ -68,7 +70,12 @@ def data_plane(settings: Settings, listening: socket.socket) -> DataPlane:
 
 def register_apps(plane: DataPlane, desired: Desired, difference: StateDifference) -> None:
     """Publish the apps that have changed in a state."""
-    plane.register(desired.update, lambda: (), difference.apps, difference.linked_apps)
+    plane.register(
+        partial(routing_update, desired),
+        lambda: (),
+        changed_apps(difference),
+        linked_apps(difference),
+    )
 
 
 class LocalPlane:

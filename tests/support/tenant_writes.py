@@ -16,6 +16,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.control.sync.models import ChangeWrite, RollbackWrite
+from smartgw.features.apps.queries import changed_apps, get_app, routing_update
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import read_document
@@ -142,7 +143,7 @@ class TenantWrites:
         return await _as(author, lambda: self._roll_back(_call(author, body)))
 
     async def set_state(self, app_id: str, state: AppState) -> str:
-        app = self.desired.app(app_id)
+        app = get_app(self.desired, app_id)
         return OK if app is None else await self.write(OPERATOR, replace(app, state=state))
 
     async def claim(self, author: str, domain: str, app_id: str, state: ClaimState) -> str:
@@ -222,7 +223,7 @@ class TenantWrites:
                 yield rollout, pinned, self.desired.after(pinned.over(self.desired))[0]
 
     def _follow(self, desired: Desired, difference: StateDifference) -> None:
-        updates = {app_id: desired.update(app_id) for app_id in difference.apps}
+        updates = {app_id: routing_update(desired, app_id) for app_id in changed_apps(difference)}
         self._table.register(
             [one for one in updates.values() if isinstance(one, AppUpdate | DomainUpdate)],
             [app_id for app_id, one in updates.items() if one is None],

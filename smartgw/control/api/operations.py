@@ -11,6 +11,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -34,6 +35,7 @@ from smartgw.control.api.responses import (
 from smartgw.control.api.rights import allow, need, unknown
 from smartgw.control.api.sign_in import READER
 from smartgw.control.api.tenant_admission import TenantAdmission
+from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.remote.authentication import calling_gateway
 from smartgw.features.remote.records import GatewayApart, gateway_key
 from smartgw.features.tenants.suspension import suspension_message
@@ -297,18 +299,18 @@ class AccessGuard:
         elif about is About.APP:
             app_id = _path(operation, request.rel_url.raw_path)["app_id"]
             durable = self._durable()
-            if durable is not None and not rights.sees(durable.desired.tenant_of(app_id)):
+            if durable is not None and not rights.sees(app_tenant(durable.desired, app_id)):
                 # It may have been registered at another gateway a moment ago.
                 with contextlib.suppress(StateUnavailable):
                     await durable.look()
-            if durable is None or not rights.sees(durable.desired.tenant_of(app_id)):
+            if durable is None or not rights.sees(app_tenant(durable.desired, app_id)):
                 raise unknown("app", app_id)
             need(rights, operation.needs)
 
     def _refuse_if_suspended(self, tenants: frozenset[str]) -> None:
         """Refuse a write before any work is done. The store checks tokens with active tenants."""
         durable = self._durable()
-        if durable is not None and all(map(durable.desired.is_tenant_suspended, tenants)):
+        if durable is not None and all(map(partial(is_tenant_suspended, durable.desired), tenants)):
             raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
 
     @contextlib.asynccontextmanager
@@ -370,7 +372,7 @@ class AccessGuard:
         """
         durable = self._durable()
         app_id = _path(operation, request.rel_url.raw_path)["app_id"]
-        tenant = None if durable is None else durable.desired.tenant_of(app_id)
+        tenant = None if durable is None else app_tenant(durable.desired, app_id)
         if tenant == DEFAULT_TENANT:
             return None
         return frozenset(() if tenant is None else (tenant,))

@@ -29,8 +29,8 @@ from smartgw.control.api.responses import (
     unchanged,
 )
 from smartgw.control.api.rights import unknown
-from smartgw.features.tenants.ownership import tenants_of
-from smartgw.state.desired import Desired, Skipped, StateChange, Stored
+from smartgw.features.apps.queries import app_tenant
+from smartgw.state.desired import Desired, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (
     ChangePlan,
     Conflict,
@@ -371,19 +371,12 @@ async def _delete(durable: DurableState, key: str, expect: int, along: ChangePla
 
 def sees(call: Call, desired: Desired, record: Record) -> bool:
     """Return whether a record belongs to the tenants of a caller."""
-    return call.sees(None) or all(map(call.sees, tenants_of(desired, record) or (None,)))
+    return call.sees(None) or all(map(call.sees, desired.tenants_of(record) or (None,)))
 
 
 def etag_of(stored: Stored) -> str:
     """Return the entity tag of a write. It stays unique if the bucket is created again."""
     return f"{stored.revision}-{int(stored.time * 1000):x}"
-
-
-def is_newer(found: Stored | Skipped | None) -> bool:
-    """Return whether a newer version of the gateway wrote a record, so that this one must not
-    change it.
-    """
-    return isinstance(found, Skipped) and found.newer
 
 
 def _readable(found: Stored | Skipped | None) -> Stored | None:
@@ -475,7 +468,7 @@ def tags_of(call: Call, name: str) -> Tags | None:
 
 def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
     """Return the error for a name that is not free. `place` is its JSON pointer."""
-    seen = error.holder is not None and call.sees(desired.tenant_of(error.holder))
+    seen = error.holder is not None and call.sees(app_tenant(desired, error.holder))
     holder = {"holder": error.holder} if seen else {}
     more = {"name": error.name, **holder}
     return ApiError(409, "name_taken", f"{place}: {error}", pointer=place, more=more)

@@ -5,6 +5,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.control.health.regressions import ROUTING_ERRORS, AppChange
+from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import App, app_of_key
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app
 from smartgw.routing.access_policy import AppTerms
@@ -53,13 +54,13 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
     reasons: set[str] = set()
     if (app_id := ruled_app(key)) is not None:
         reasons.update(_BY_RULES)
-        if b'"limit"' in (after.rules(app_id) or b""):
+        if b'"limit"' in (get_rules(after, app_id) or b""):
             reasons.add(Reason.RATE_LIMITED)
         return AppChange(None if app_id == PLATFORM else app_id, generation, frozenset(reasons))
     if (app_id := app_of_key(key)) is None:
         return None
-    old = before.app(app_id) or App(app_id)
-    new = after.app(app_id)
+    old = get_app(before, app_id) or App(app_id)
+    new = get_app(after, app_id)
     if new is None or not set(old.claims) <= set(new.claims):
         reasons.add(Reason.UNKNOWN_HOST)
     new = new or App(app_id)

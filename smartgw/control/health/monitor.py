@@ -49,6 +49,14 @@ from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.sync.acks import GatewayAnswers, answers_to, check_not_lost, check_readable
 from smartgw.control.sync.applier import Acceptance
 from smartgw.features.apps.catalog_bypass import find_bypasses
+from smartgw.features.apps.queries import (
+    DEPLOYED,
+    app_tenant,
+    get_app,
+    get_rules,
+    is_catalog_only,
+    name_holder,
+)
 from smartgw.features.apps.records import App
 from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
 from smartgw.features.dns.problems import HOSTNAME_SHADOWED
@@ -452,12 +460,12 @@ class ProblemWatch:
 
     def _tenant_of(self, app_id: str) -> str:
         desired = self._gateway.desired
-        return "" if desired is None else desired.tenant_of(app_id) or ""
+        return "" if desired is None else app_tenant(desired, app_id) or ""
 
     def _is_registered(self, app_id: str) -> bool:
         """Return whether an app is registered, or apps need not be."""
         desired = self._gateway.desired
-        return desired is None or desired.app(app_id) is not None
+        return desired is None or get_app(desired, app_id) is not None
 
     async def _search(self, now: float) -> list[PartFault]:
         """Return all faults. Requests go on while the apps of lost hosts are looked at."""
@@ -475,7 +483,7 @@ class ProblemWatch:
     async def _search_bypasses(self) -> list[PartFault]:
         """Return the ways around catalogs, which are searched again only after a change."""
         desired = self._gateway.desired
-        if desired is None or not desired.deployed:
+        if desired is None or not desired.index(DEPLOYED):
             return []
         if desired.digest != self._bypasses_digest:
             self._bypasses = await asyncio.to_thread(find_bypasses, desired)
@@ -490,14 +498,14 @@ class ProblemWatch:
             return view.owner(app_id) in (None, self._cluster)
 
         def expected(app_id: str) -> bool:
-            app = None if desired is None else desired.app(app_id)
+            app = None if desired is None else get_app(desired, app_id)
             return app is not None and app.state is AppState.ACTIVE
 
         def needs_hosts(app_id: str) -> bool:
             # Rules may send all requests elsewhere, and a catalogue always does.
-            if desired is None or (app := desired.app(app_id)) is None:
+            if desired is None or (app := get_app(desired, app_id)) is None:
                 return False
-            return desired.rules(app_id) is None and not (app.terms and app.terms.catalogue)
+            return get_rules(desired, app_id) is None and not (app.terms and app.terms.catalogue)
 
         return self.hosts.faults(
             now,
@@ -507,7 +515,7 @@ class ProblemWatch:
             peers=view.failover and bool(view.peers),
             duplicates=gateway.duplicates(),
             missed=filter(needs_hosts, self.traffic.missed()),
-            catalog_only=lambda app_id: desired is not None and desired.is_catalog_only(app_id),
+            catalog_only=lambda app_id: desired is not None and is_catalog_only(desired, app_id),
         )
 
     def _around(self, now: float) -> Iterator[PartFault]:
@@ -515,11 +523,11 @@ class ProblemWatch:
         desired, window = self._gateway.desired, self._gateway.settings.rates.requests
 
         def suspended(app_id: str) -> bool:
-            app = None if desired is None else desired.app(app_id)
+            app = None if desired is None else get_app(desired, app_id)
             return app is not None and app.state is AppState.SUSPENDED
 
         def limit_of(app_id: str) -> int:
-            app = None if desired is None else desired.app(app_id)
+            app = None if desired is None else get_app(desired, app_id)
             return window if app is None or app.limit is None else app.limit
 
         yield from self.traffic.faults(now, limit_of, suspended, self.requests.last_cause)
@@ -613,7 +621,7 @@ class ProblemWatch:
     def _shadowed(self, desired: Desired | None) -> Iterator[PartFault]:
         for base, found in self._shadows.items():
             for label, types in found:
-                app_id = None if desired is None else desired.holder(label)
+                app_id = None if desired is None else name_holder(desired, label)
                 if app_id is None:
                     continue
                 hostname = f"{label}.{base}"

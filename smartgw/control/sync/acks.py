@@ -1,23 +1,16 @@
 """Reads from reports which gateways have taken a change, and which could not (contract 16.4)."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Final
 
 from smartgw.base.rights import UNBOUNDED, ServiceRights
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
-from smartgw.features.tenants.ownership import tenants_of
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import form_of, kind_of, subject_of
+from smartgw.state.kinds import form_of, kind_at, kind_of, subject_of
 from smartgw.state.problems import BUCKET_LOST
-
-FIRST_FORMS: Final[Mapping[str, int]] = dict.fromkeys(
-    ("apps", "enrolments", "zones", "zoneparts", "domains", "probers"), 1
-)
-"""What each version of the gateway reads, also one whose reports do not tell."""
 
 Reports = Iterable[tuple[GatewayReport, bool]]
 """The last report of each gateway of a state, and whether it is up to date."""
@@ -101,8 +94,8 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
     for key, record in change.items():
         if record is not None:
             before, kind, form = desired.record(key), kind_of(key), form_of(record)
-            if form > max(FIRST_FORMS.get(kind, 0), 0 if before is None else form_of(before)):
-                needed.setdefault((kind, form, tenants_of(desired, record)), key)
+            if form > max(int(kind_at(key).baseline), 0 if before is None else form_of(before)):
+                needed.setdefault((kind, form, desired.tenants_of(record)), key)
     reporting = [report for report, current in reports if current] if needed else []
     author = authorship()
     rights = UNBOUNDED if author is None else author.rights

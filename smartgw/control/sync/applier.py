@@ -15,7 +15,6 @@ from functools import cached_property, partial
 from typing import Final, Protocol
 
 from smartgw.base.identity import own_identity
-from smartgw.base.secrets import SECRETS, Secret
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import PartFault, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
@@ -23,10 +22,9 @@ from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, Stat
 from smartgw.control.health.problems import CHANGE_REFUSED, GATEWAY_OUTDATED
 from smartgw.control.sync.nack_file import JudgedFile
 from smartgw.control.sync.nacks import NackReason, Refusals
-from smartgw.features.apps.rule_records import RULES, RulesHead, ruled_app, rules_key
 from smartgw.state.desired import Desired, Skipped, StateDifference
 from smartgw.state.interface import without_authorship
-from smartgw.state.kinds import subject_of
+from smartgw.state.kinds import all_kinds, subject_of
 from smartgw.state.view import OnChange
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.tasks import end, wait_at_most
@@ -159,8 +157,7 @@ class Acceptance:
         if self.report is None:
             return
         refusals.pass_time(now)
-        # Workers die of many things. Of a change, they run only the rules.
-        if died and refusals.trial and {*map(ruled_app, refusals.trial.former)} != {None}:
+        if died and refusals.trial and refusals.trial.reaches_workers:
             self._apply(refusals.died(now))
         if self.report.refused and now >= self._retried_at + RETRY_SECONDS:
             self._retried_at = now
@@ -264,11 +261,15 @@ class Acceptance:
             refused.append(lost(generation=wanted.generation, since=self._on_disk + 1))
         finally:
             self._answering_since = None
-        wanted_version, version, counts = await asyncio.to_thread(
-            lambda: (wanted.version, in_force.version, in_force.checksums.counts)
+        wanted_version, version, counts, locked = await asyncio.to_thread(
+            lambda: (
+                wanted.version,
+                in_force.version,
+                in_force.checksums.counts,
+                [*_locked(wanted, self._can_decrypt, batches)],
+            )
         )
-        if SECRETS in counts:
-            refused += await asyncio.to_thread(list, _locked(wanted, self._vault, batches))
+        refused += locked
         last_good = None if self.report is None else self.report.last_good_version
         return StateReport(
             generation=min((one.before for one in held), default=wanted.generation),
@@ -284,6 +285,10 @@ class Acceptance:
     @cached_property
     def _vault(self) -> Vault | None:
         return make_vault(self._gateway.settings)
+
+    def _can_decrypt(self, sealed: str) -> bool:
+        vault = self._vault
+        return vault is not None and sealed_by(sealed) in (vault.key_id, vault.second)
 
     def _tell(self, report: StateReport) -> None:
         before, self.report = self.report, report
@@ -307,25 +312,20 @@ def _generation_of(key: str, written: int, batches: _Batches) -> int:
     return written
 
 
-def _locked(wanted: Desired, vault: Vault | None, batches: _Batches) -> Iterator[ReportedRefusal]:
-    """Yield the rules that name a secret whose key this gateway lacks. They let no request pass."""
-    ours, checksums = () if vault is None else (vault.key_id, vault.second), wanted.checksums
-    locked = {
-        stored.record.key: stored.revision
-        for stored in filter(None, map(wanted.stored, checksums.keys_in(SECRETS)))
-        if isinstance(stored.record, Secret) and sealed_by(stored.record.sealed) not in ours
-    }
-    for rules in filter(None, map(wanted.stored, checksums.keys_in(RULES) if locked else ())):
-        assert isinstance(rules.record, RulesHead)
-        for key in sorted(locked.keys() & wanted.secret_keys(rules.record.app_id).values()):
-            revisions = {key: locked[key], rules_key(rules.record.app_id): rules.revision}
+def _locked(
+    wanted: Desired, can_decrypt: Callable[[str], bool], batches: _Batches
+) -> Iterator[ReportedRefusal]:
+    """Yield a refusal for each use of a secret whose key this gateway lacks."""
+    for staging in filter(None, (kind.staging for kind in all_kinds())):
+        for secret, user in staging.locked(wanted, can_decrypt):
             yield ReportedRefusal(
                 generation=max(
-                    _generation_of(written, revision + wanted.lift, batches)
-                    for written, revision in revisions.items()
+                    _generation_of(key, stored.revision + wanted.lift, batches)
+                    for key in (secret, user)
+                    if (stored := wanted.stored(key))
                 ),
                 reason=NackReason.LOCKED_SECRET,
-                detail=f"{subject_of(key)}: name the same vault.key_file at all gateways",
+                detail=f"{subject_of(secret)}: name the same vault.key_file at all gateways",
             )
 
 

@@ -4,34 +4,21 @@ The records of a refused change stay as they were before it. Other changes are n
 they build on it: then they are judged together with it.
 """
 
-import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from smartgw.control.sync.facts import is_fact, with_facts, with_later_facts, with_narrower_facts
-from smartgw.features.apps.records import App, app_key, app_of_key
-from smartgw.features.apps.rule_records import (
-    RULE_PARTS,
-    RulesHead,
-    ruled_app,
-    rules_key,
-    rules_part_key,
-)
-from smartgw.features.changes.references import apps_named
-from smartgw.state.desired import Desired, StateChange, StateDifference, claims_of
+from smartgw.state.desired import Desired, StateChange, StateDifference
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import Record, kind_of, subject_of
+from smartgw.state.kinds import HasFile, Record, Staging, all_kinds, claims_of, kind_at, subject_of
 
 TRIAL_SECONDS: Final = 60.0
 """A process that dies within this time after a change may have died of it."""
 DEATHS: Final = 2
+_NO_STAGING: Final = Staging()
 _GENERATIONS: Final = 16
 """How many generations of joined changes are remembered, beside the first."""
-
-HasFile = Callable[[str], bool]
-"""Tells whether a file is in `plugins.dir`."""
 
 
 class NackReason(StrEnum):
@@ -63,19 +50,10 @@ class JudgedChange:
     detail: str = ""
     deaths: int = 0
 
-
-def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | None:
-    """Return a plugin in Python that the rules of an app name and this gateway lacks, or None."""
-    document = desired.rules(app_id)
-    if not document or b'"python"' not in document:
-        return None
-    try:
-        rules = json.loads(document)
-        lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
-        files = [entry["python"]["file"] for some in lists for entry in some if "python" in entry]
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return None  # such rules let no request pass
-    return next((str(file) for file in files if not has_file(str(file))), None)
+    @property
+    def reaches_workers(self) -> bool:
+        """Whether the change can make a worker crash. That of a rollout has no former records."""
+        return not self.former or any(_staging(key).missing_file for key in self.former)
 
 
 class Refusals:
@@ -94,16 +72,16 @@ class Refusals:
         self._begun = False
         self._trial_ends = 0.0
         self._held: StateChange = {}
-        self._held_apps: frozenset[str] = frozenset()
+        self._holding = StateDifference()
 
     def follow(self, wanted: Desired, difference: StateDifference, now: float) -> StateDifference:
         """Judge the changes that have led to a state. Return the difference of `in_force`."""
         before, self.wanted = self.wanted, wanted
         if self._begun:
             self._take(self._changes(before, difference), now)
-            self._follow_tenants(difference.apps)
+            self._follow_tenants(difference)
         else:
-            self._begin(difference.apps, now)
+            self._begin(now)
         return self._put_in_force(difference)
 
     def retry(self, now: float, *reasons: NackReason) -> StateDifference:
@@ -140,7 +118,7 @@ class Refusals:
         """Return whether a generation of `try_out` is refused."""
         return any(generation in one.generations for one in self.refused)
 
-    def _begin(self, app_ids: Iterable[str], now: float) -> None:
+    def _begin(self, now: float) -> None:
         """Judge the first state. `refused` has what the process before has left."""
         self._begun = True
         self._trial_ends = now + TRIAL_SECONDS
@@ -152,7 +130,7 @@ class Refusals:
         ]
         self.retry(now, NackReason.MISSING_PLUGIN)
         held = {key for one in self.refused for key in one.former}
-        for key in map(rules_key, app_ids):
+        for key in self.wanted.records:
             if key not in held and (detail := self._lacking((key,))):
                 # No former rules are known. These fail their requests, which opens nothing.
                 generation, former = self._generation(key), _records(self.wanted, (key,))
@@ -181,14 +159,14 @@ class Refusals:
             keys = [
                 key
                 for key in written
-                if not is_fact(key)
-                and kind_of(key) != RULE_PARTS
+                if kind_at(key).staging is not None
+                and not kind_at(key).is_part
                 # What was unreadable closed its app. There is nothing to go back to.
                 and key not in before.unreadable
                 and not any(key in former for former in judged)
             ]
-            records = [(before.record(key), wanted.record(key)) for key in keys]
-            if all(with_facts(old, new) == new for old, new in records):
+            records = ((key, before.record(key), wanted.record(key)) for key in keys)
+            if all(_staging(key).with_facts(old, new) == new for key, old, new in records):
                 self._pass_facts(before, keys)
             else:
                 yield JudgedChange((generation,), before.generation, _records(self.in_force, keys))
@@ -198,9 +176,10 @@ class Refusals:
 
         def updated(change: JudgedChange, key: str) -> JudgedChange:
             old, was, now = change.former.get(key), before.record(key), self.wanted.record(key)
-            if isinstance(old, App) and isinstance(was, App) and isinstance(now, App):
+            if None not in (old, was, now):
                 return replace(
-                    change, former={**change.former, key: with_later_facts(old, was, now)}
+                    change,
+                    former={**change.former, key: _staging(key).with_later_facts(old, was, now)},
                 )
             return change
 
@@ -228,37 +207,39 @@ class Refusals:
     def _builds_on(self, later: JudgedChange, earlier: JudgedChange) -> bool:
         """Return whether a change cannot be in force without an earlier one.
 
-        It writes the same record, needs an app that the earlier one adds, or takes away a name or
-        an app that the earlier one gives up.
+        It writes the same record, needs a record that the earlier one adds, or takes away a name or
+        a record that the earlier one gives up.
         """
         wanted, former = self.wanted, earlier.former
         if not former.keys().isdisjoint(later.former):
             return True
-        needed = (app_key(app) for key in later.former for app in apps_named(wanted, key))
+        needed = (other for key in later.former for other in wanted.references(key))
         taken = {name for key in later.former for name in claims_of(wanted.record(key))}
-        deleted = {app_of_key(key) for key in later.former if key not in wanted.records}
+        deleted = {key for key in later.former if key not in wanted.records}
         return (
             any(key in former and former[key] is None for key in needed)
             or any(taken.intersection(claims_of(record)) for record in former.values())
-            or any(deleted and deleted & apps_named(self.in_force, key) for key in former)
+            or any(deleted and deleted & self.in_force.references(key) for key in former)
         )
 
-    def _follow_tenants(self, app_ids: Iterable[str]) -> None:
-        """Forget the former records of apps that have another tenant now.
+    def _follow_tenants(self, difference: StateDifference) -> None:
+        """Forget the former version of records that have another tenant now, and of their children.
 
         They would let in the keys of the old tenant, or read the secrets of the new one.
         """
-        moved = [
+        moved = {
             key
-            for app_id in app_ids
-            if (old := self.in_force.app(app_id)) and (new := self.wanted.app(app_id))
-            if old.belongs_to != new.belongs_to
-            for key in (app_key(app_id), rules_key(app_id))
-        ]
+            for kind in all_kinds()
+            if kind.staging is not None
+            for key in difference.of(kind.prefix)
+            if (old := self.in_force.record(key)) and (new := self.wanted.record(key))
+            if kind.tenants(old) != kind.tenants(new)
+        }
 
         def updated(change: JudgedChange) -> JudgedChange:
-            present = _records(self.wanted, (key for key in moved if key in change.former))
-            return replace(change, former={**change.former, **present})
+            heads = (key for key in change.former if not kind_at(key).is_part)
+            keys = (key for key in heads if key in moved or kind_at(key).parent(key) in moved)
+            return replace(change, former={**change.former, **_records(self.wanted, keys)})
 
         if moved:
             self.refused = [*map(updated, self.refused)]
@@ -288,34 +269,36 @@ class Refusals:
     def _lacking(self, keys: Iterable[str]) -> str:
         """Return which plugin of these records is missing, or an empty text."""
         for key in keys:
-            app_id = ruled_app(key)
-            if app_id is not None and (file := missing_plugin(self.wanted, app_id, self._has_file)):
+            missing_file = _staging(key).missing_file
+            if missing_file and (file := missing_file(self.wanted, key, self._has_file)):
                 return f"{subject_of(key)}: no file {file} in plugins.dir"
         return ""
 
     def _put_in_force(self, difference: StateDifference) -> StateDifference:
         wanted = self.in_force = self.wanted
         held = {
-            key: with_narrower_facts(record, wanted.record(key))
+            key: _staging(key).with_narrower_facts(record, wanted.record(key))
             for one in self.refused
             for key, record in one.former.items()
             if key not in wanted.unreadable
         }
-        released, self._held_apps = self._held_apps, frozenset()
+        released, self._holding = self._holding, StateDifference()
         if held:
-            self.in_force, holding = wanted.after(held)
-            self._held_apps = holding.apps
-        if held == self._held and released == self._held_apps:
+            self.in_force, self._holding = wanted.after(held)
+        if held == self._held and released == self._holding:
             return difference
         self._held = held
-        return replace(difference, apps=difference.apps | released | self._held_apps)
+        return replace(difference | released | self._holding, written=difference.written)
+
+
+def _staging(key: str) -> Staging:
+    return kind_at(key).staging or _NO_STAGING
 
 
 def _records(desired: Desired, keys: Iterable[str]) -> Mapping[str, Record | None]:
-    """Return the records under some keys, and the parts of the rules among them."""
+    """Return the records under some keys, and their parts."""
     records = {key: desired.record(key) for key in keys}
-    heads = (record for record in records.values() if isinstance(record, RulesHead))
-    parts = [rules_part_key(head.app_id, name) for head in heads for name in head.parts]
+    parts = [part for key, head in records.items() if head for part in kind_at(key).parts(head)]
     return records | {key: desired.record(key) for key in parts}
 
 

@@ -6,11 +6,12 @@ from typing import Final
 
 from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
 from smartgw.features.apps.problems import CATALOG_BYPASSED
-from smartgw.features.apps.records import App
+from smartgw.features.apps.queries import deployments_of, get_app, get_rules
+from smartgw.features.apps.records import APPS, App
 from smartgw.features.apps.rule_records import RulesHead, upstream_apps
 from smartgw.routing.access_policy import OPEN
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, deployments_of
+from smartgw.state.desired import Desired
 
 _CLOSE: Final = "smartgw apps set {} --exposure internal"
 
@@ -25,14 +26,14 @@ def find_bypasses(desired: Desired) -> list[PartFault]:
 
 def _faults(desired: Desired) -> Iterator[PartFault]:
     catalogs: dict[str, list[App]] = {}
-    for record in map(desired.record, sorted(desired.listed)):
+    for record in map(desired.record, sorted(desired.listed(APPS))):
         if isinstance(record, App):
             for app_id in sorted(deployments_of(record)):
                 catalogs.setdefault(app_id, []).append(record)
     public: dict[str, App] = {}
     for app_id, users in catalogs.items():
         yield from _open_catalogs(app_id, users)
-        app = desired.app(app_id)
+        app = get_app(desired, app_id)
         if app is None or app.terms is None or not app.terms.public or app.terms.catalogue:
             continue
         public[app_id] = app
@@ -40,10 +41,10 @@ def _faults(desired: Desired) -> Iterator[PartFault]:
             yield _fault(app, users, f"is public and {lack}", _CLOSE.format(app_id))
     # A route reaches the hosts of an app without that app's callers and budgets.
     for head in desired.all_of(RulesHead) if public else ():
-        source = desired.app(head.app_id)
+        source = get_app(desired, head.app_id)
         if source is None or (lack := _lack(source)) is None:
             continue
-        for app_id in upstream_apps(desired.rules(head.app_id)).values():
+        for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
             if app_id in public and public[app_id].tenant == source.tenant:
                 how = f'has a route to "{app_id}" and {lack}'
                 yield _fault(source, catalogs[app_id], how, _CLOSE.format(app_id))

@@ -4,8 +4,16 @@ Otherwise, editing a catalog would publish a model server without any key, and a
 to an app of the platform by dropping the deployment that it was granted.
 """
 
+from smartgw.features.apps.queries import (
+    DEPLOYED,
+    deployments_of,
+    get_app,
+    is_catalog_only,
+    name_holder,
+    stored_deployments,
+)
 from smartgw.features.apps.records import App, app_key
-from smartgw.state.desired import Desired, StateChange, deployments_of, stored_deployments
+from smartgw.state.desired import Desired, StateChange
 
 
 def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
@@ -22,12 +30,12 @@ def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
     records = {}
     for app_id in sorted(dropped):
         key = app_key(app_id)
-        app = after.app(app_id)
-        if app_id in after.deployed or not desired.is_catalog_only(app_id):
+        app = get_app(after, app_id)
+        if app_id in after.index(DEPLOYED) or not is_catalog_only(desired, app_id):
             continue
         if app is None:
             # Hosts may announce an app that has no record. It is served under its default label.
-            if key in change or key in after.records or after.holder(app_id) is not None:
+            if key in change or key in after.records or name_holder(after, app_id) is not None:
                 continue
             app = App(app_id)
         if app.follows_catalogs and not (app.terms and app.terms.internal):

@@ -1,6 +1,7 @@
 """Connects the apps feature to the gateway."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from smartgw.control.api.operations import Bound
 from smartgw.control.context import Context
@@ -10,6 +11,8 @@ from smartgw.features.apps.api.explain import Explain
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.problems import CATALOG_BYPASSED
+from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
+from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.state.desired import Desired, StateDifference
 
@@ -46,9 +49,12 @@ class AppsFeature(Feature):
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
         # An empty change counts too: the data plane serves no app before the first call.
-        if changed.apps or not changed.zones:
+        if changed_apps(changed) or not changed_zones(changed):
             self.context.data_plane.register(
-                state.update, lambda: state.whole().apps, changed.apps, changed.linked_apps
+                partial(routing_update, state),
+                lambda: changed_apps(state.whole()),
+                changed_apps(changed),
+                linked_apps(changed),
             )
 
     async def _before_deletion(self, app_id: str) -> None:

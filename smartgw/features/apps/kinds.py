@@ -1,8 +1,34 @@
 """Declares the record kinds of apps and their rules."""
 
+from collections.abc import Iterator, Set
+from operator import attrgetter
 from typing import Final
 
-from smartgw.features.apps.records import APPS, WITH_TERMS, App, app_key, app_members, read_app
+from smartgw.base.reserved_names import Reserved
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import secrets_in
+from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
+from smartgw.features.apps.queries import (
+    DEPLOYED,
+    ROUTING,
+    app_of_claim,
+    apps_below,
+    get_rules,
+    locked_secrets,
+    missing_plugin,
+    name_holder,
+    stored_deployments,
+)
+from smartgw.features.apps.records import (
+    APPS,
+    WITH_TERMS,
+    App,
+    app_key,
+    app_members,
+    app_of_key,
+    read_app,
+)
 from smartgw.features.apps.rule_records import (
     PLATFORM,
     RULE_PARTS,
@@ -15,8 +41,11 @@ from smartgw.features.apps.rule_records import (
     rules_of,
     rules_part_key,
     rules_part_of,
+    upstream_apps,
 )
-from smartgw.state.kinds import Kind
+from smartgw.state.desired import Desired, Draft, Entry, record_of
+from smartgw.state.interface import NameTaken
+from smartgw.state.kinds import HasFile, Kind, Staging
 from smartgw_hosts.protocol.ids import check_app_id
 
 
@@ -25,6 +54,76 @@ def _describe_rules(name: str) -> str:
     if app_id is None:
         raise ValueError("not the key of any rules")
     return "the platform's plugins" if app_id == PLATFORM else f"rules of app {app_id}"
+
+
+def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:
+    before, after = record_of(old), record_of(new)
+    if app_id := after.app_id if isinstance(after, App) else app_of_key(key):
+        draft.mark(ROUTING, app_id)
+    if isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
+        draft.mark_later(ROUTING, _below_wildcards_of, after.app_id)
+    deployments = stored_deployments(key, new)
+    for deployed in stored_deployments(key, old) ^ deployments:
+        counts = draft.index(DEPLOYED)
+        had = counts.get(deployed) or 0
+        if has := had + 1 if deployed in deployments else had - 1:
+            counts.put(deployed, has)
+        else:
+            counts.drop(deployed)
+        if not had or not has:
+            draft.mark(ROUTING, deployed)
+
+
+def _below_wildcards_of(desired: Desired, app_ids: Set[str]) -> Iterator[str]:
+    return apps_below(desired, lambda wildcard: name_holder(desired, wildcard) in app_ids)
+
+
+def _is_listed(app: App) -> bool:
+    """List catalogs, and the apps of tenants with hostnames that a wildcard can take over."""
+    is_catalog = app.terms is not None and app.terms.catalogue is not None
+    return is_catalog or (bool(app.hostnames) and app.belongs_to != DEFAULT_TENANT)
+
+
+def _app_references(_: Desired, app: App) -> Iterator[str]:
+    if app.terms is not None and app.terms.catalogue is not None:
+        for deployments in app.terms.catalogue.models.values():
+            yield from (app_key(deployment.app_id) for deployment in deployments)
+
+
+def _check_reserved(app: App, reserved: Reserved) -> None:
+    label = app.served_label
+    if label is not None and reserved.has_label(label):
+        raise NameTaken(label, None)
+    for name in filter(reserved.has_hostname, app.hostnames):
+        below = (zone[1:] for zone in reserved.zones if name.endswith(zone))
+        raise NameTaken(name, None, base=None if name in reserved.hostnames else next(below, None))
+
+
+def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None) -> None:
+    if (app_id := ruled_app(key)) is not None:
+        draft.mark(ROUTING, app_id)
+
+
+def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> None:
+    # Usually the head is yet to be written, or is already gone.
+    if isinstance(part := record_of(new) or record_of(old), RulesPart):
+        head = record_of(draft.stored(rules_key(part.app_id)))
+        if isinstance(head, RulesHead) and part.name in head.parts:
+            draft.mark(ROUTING, part.app_id)
+
+
+def _rules_references(desired: Desired, head: RulesHead) -> Iterator[str]:
+    return map(app_key, (head.app_id, *upstream_apps(get_rules(desired, head.app_id)).values()))
+
+
+def _missing_file(desired: Desired, key: str, has_file: HasFile) -> str | None:
+    app_id = ruled_app(key)
+    return None if app_id is None else missing_plugin(desired, app_id, has_file)
+
+
+def _app_key_of_rules(key: str) -> str:
+    """The plugins for all apps get a key under which no app exists."""
+    return f"{APPS}.{key.split('.')[1]}"
 
 
 KINDS: Final = (
@@ -37,6 +136,23 @@ KINDS: Final = (
         version=WITH_TERMS,
         version_of=lambda app: 1 if app.terms is None else WITH_TERMS,
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
+        tenants=lambda app: (app.belongs_to,),
+        references=_app_references,
+        listed=_is_listed,
+        index=_index_app,
+        claims=attrgetter("claims"),
+        claimant=app_of_claim,
+        check_names=_check_reserved,
+        implied=keep_internal,
+        # Rules written at the same time as a deletion would stay for the next app with this ID.
+        frees_quota=lambda _: False,
+        history="kept",
+        baseline=True,
+        staging=Staging(
+            with_facts=with_facts,
+            with_narrower_facts=with_narrower_facts,
+            with_later_facts=with_later_facts,
+        ),
     ),
     Kind(
         prefix=RULES,
@@ -45,6 +161,14 @@ KINDS: Final = (
         read=rules_of,
         write=rules_members,
         describe=_describe_rules,
+        parent=_app_key_of_rules,
+        references=_rules_references,
+        listed=lambda head: bool(head.parts or secrets_in(head.content)),
+        index=_index_rules,
+        frees_quota=lambda _: False,
+        parts=lambda head: (rules_part_key(head.app_id, name) for name in head.parts),
+        history="kept",
+        staging=Staging(missing_file=_missing_file, locked=locked_secrets),
     ),
     Kind(
         prefix=RULE_PARTS,
@@ -52,5 +176,11 @@ KINDS: Final = (
         key=lambda part: rules_part_key(part.app_id, part.name),
         read=rules_part_of,
         write=rules_members,
+        parent=_app_key_of_rules,
+        listed=lambda _: True,
+        index=_index_part,
+        is_part=True,
+        history="kept",
+        staging=Staging(),
     ),
 )

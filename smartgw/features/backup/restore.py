@@ -8,7 +8,6 @@ import asyncio
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw.base.secrets import SECRETS
 from smartgw.features.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.features.backup.client import BucketClient, for_each
 from smartgw.features.backup.sources import data_of
@@ -16,7 +15,7 @@ from smartgw.features.certificates.records import expiry_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
-from smartgw.state.kinds import kind_of
+from smartgw.state.kinds import kind_at
 
 _ATTEMPTS: Final = 5
 _RETRY_SECONDS: Final = 0.5
@@ -130,7 +129,7 @@ async def _apply(client: BucketClient, kind: BucketKind, plan: RestorePlan, live
     def history(key: str) -> dict[str, str]:
         fields = jetstream.history_fields(live[key].revision if key in live else 0, None)
         # As in ordinary writes, a secret's earlier versions are not kept.
-        return fields | jetstream.ROLLUP if kind_of(key) == SECRETS else fields
+        return fields | jetstream.ROLLUP if kind_at(key).history == "none" else fields
 
     async def write(entry: KeyValueEntry) -> None:
         headers = jetstream.put_headers(history(entry.key), jetstream.written_at(entry.time))

@@ -6,12 +6,14 @@ The names in TLS handshakes have no influence.
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+from smartgw.base.hostnames import WILDCARD
+from smartgw.features.apps.queries import app_names, app_of_claim, get_app, is_internal_app
 from smartgw.features.apps.records import app_key
-from smartgw.features.domains.names import WILDCARD, proven_at
+from smartgw.features.domains.names import proven_at
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, app_of_claim
+from smartgw.state.desired import Desired
 from smartgw_certs.admission import Way
 
 
@@ -62,14 +64,14 @@ class TenantSites:
             self._claims.get(app_of_claim(key), {}).pop(key, None)
             return self._put(key, [])
         self._claims.setdefault(claim.app_id, {})[key] = base
-        internal = desired.is_internal(claim.app_id)
+        internal = is_internal_app(desired, claim.app_id)
         return self._put(key, [] if internal else [_of_claim(claim, base)])
 
     def follow_app(self, desired: Desired, app_id: str) -> Collection[str]:
         """Apply a change of an app. No certificate names an internal one (14.3)."""
-        app = desired.app(app_id)
-        named = app is not None and not desired.is_internal(app_id)
-        hostnames = desired.names(app)[1] if app is not None and named else ()
+        app = get_app(desired, app_id)
+        named = app is not None and not is_internal_app(desired, app_id)
+        hostnames = app_names(desired, app)[1] if app is not None and named else ()
         vouched = [Site((name,), Way.HTTP, app_id) for name in hostnames]
         changed = self._put(app_key(app_id), vouched)
         for key, base in [*self._claims.get(app_id, {}).items()]:
@@ -95,7 +97,7 @@ def is_retired(site: Site, desired: Desired) -> bool:
     """Return whether the app was deleted or never existed."""
     if site.app_id is None:
         return False
-    app = desired.app(site.app_id)
+    app = get_app(desired, site.app_id)
     return app is None or app.state is AppState.RETIRED
 
 

@@ -10,6 +10,7 @@ from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.gateways import GatewaysApi
 from smartgw.features.changes.api.history import ChangesApi
+from smartgw.features.changes.managers import Inventories
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
 
@@ -21,6 +22,8 @@ class ChangesFeature(Feature):
         super().__init__(context)
         self.gateways = GatewaysApi(context)
         self._deletions = Deletions(context)
+        if context.durable is not None:
+            context.durable.prerequisites.append(Inventories().disown)
         context.feature(AppsFeature).deletion_checks.append(self._deletions.check_app)
 
     def routes(self) -> Iterable[Bound]:

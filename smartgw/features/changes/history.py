@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.control.health.changes import MAX_CHANGES, ReportedChange
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_records import RULES, RulesHead, RulesPart, rules_part_key
 from smartgw.features.dns.records import is_inventory
@@ -70,7 +71,7 @@ async def past_app(durable: DurableState, app_id: str, generation: int) -> App |
     desired, key = durable.desired, app_key(app_id)
     revision, present = generation - desired.lift, desired.stored(key)
     if present is not None and present.revision <= revision:
-        return desired.app(app_id)
+        return get_app(desired, app_id)
     later = await durable.past(revision + 1, key)
     if later is None or not later.replaces or later.replaces > revision:
         return None

@@ -18,6 +18,7 @@ from smartgw.features.dns.records import (
     ID_BYTES,
     INVENTORY_ORIGIN,
     MOST_CONTENT,
+    PARTS,
     ZonePart,
     is_inventory,
     part_key,
@@ -26,7 +27,7 @@ from smartgw.features.dns.records import (
 from smartgw.features.domains.lifecycle import OVER
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.desired import Desired, StateChange
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import Record
 
 _MAX_INFLATED_BYTES: Final = 4 << 20
@@ -99,7 +100,9 @@ class Inventories:
     def at(self, desired: Desired) -> "Inventories":
         """Update the index to a state, and return it."""
         before = self._desired
-        changed = desired.listed if before is None else desired.records.differing(before.records)
+        changed = (
+            desired.listed(PARTS) if before is None else desired.records.differing(before.records)
+        )
         inventories = [*filter(is_inventory, changed)]
         for inventory in inventories:
             old = {} if before is None else read_inventory(before.record(inventory))
@@ -124,6 +127,13 @@ class Inventories:
     def peers_of(self, manager: Manager) -> Iterator[Manager]:
         """Yield the other managers of the same tenants."""
         return (one for one in self._keys if one.tenants == manager.tenants and one != manager)
+
+    def disown(self, desired: Desired, change: StateChange) -> StateChange:
+        """Return the inventories that must forget an earlier record which a change recreates."""
+        author = authorship()
+        if author is not None and author.assigns_managers:
+            return {}
+        return self.at(desired).assign(dict.fromkeys(created_keys(desired, change)))
 
     def assign(self, assignments: Assignments) -> StateChange:
         """Return the inventories to write so that records have the given managers.

@@ -2,22 +2,8 @@
 
 from collections.abc import Iterable
 
-from smartgw.features.apps.records import App
-from smartgw.features.apps.rule_records import RulesHead, upstream_apps
-from smartgw.features.domains.records import DomainClaim
+from smartgw.features.apps.queries import apps_named
 from smartgw.state.desired import Desired
-
-
-def apps_named(desired: Desired, key: str) -> frozenset[str]:
-    """Return the apps that a record needs: its own, upstreams, and deployments of a catalogue."""
-    record = desired.record(key)
-    if isinstance(record, DomainClaim):
-        return frozenset((record.app_id,))
-    if isinstance(record, RulesHead):
-        return frozenset((record.app_id, *upstream_apps(desired.rules(record.app_id)).values()))
-    if isinstance(record, App) and record.terms and (catalogue := record.terms.catalogue):
-        return frozenset(one.app_id for some in catalogue.models.values() for one in some)
-    return frozenset()
 
 
 class References:

@@ -10,6 +10,7 @@ from smartgw.base.telemetry.problem import Severity
 from smartgw.base.telemetry.traffic_counts import HostCounts, median_ms
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.health.traffic_history import is_failure
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.monitor import HostWatch
 from smartgw.state.desired import Desired
@@ -60,7 +61,7 @@ class AppTable:
         self._wrong = wrong
         self.columns: Mapping[str, Column[str]] = {
             "app_id": str,
-            "state": lambda app_id: (app := self._desired.app(app_id)) and app.state.value,
+            "state": lambda app_id: (app := get_app(self._desired, app_id)) and app.state.value,
             "problem": lambda app_id: self._wrong.get(app_id),
             "owner": owner,
             "healthy": lambda app_id: hosts.of_app(app_id)[0],
@@ -68,7 +69,7 @@ class AppTable:
             "requests": lambda app_id: self._total(app_id).requests,
             "failed": self._failed,
             "median_ms": lambda app_id: _median(self._total(app_id)),
-            "limit": lambda app_id: (app := self._desired.app(app_id)) and app.limit,
+            "limit": lambda app_id: (app := get_app(self._desired, app_id)) and app.limit,
         }
 
     def all(self) -> Iterator[str]:
@@ -76,7 +77,7 @@ class AppTable:
         for app in self._desired.all_of(App):
             yield app.app_id
         for app_id in self._hosts.apps:
-            if self._desired.app(app_id) is None:
+            if get_app(self._desired, app_id) is None:
                 yield app_id
 
     def urgency(self, app_id: str) -> tuple[int, str]:
@@ -88,7 +89,7 @@ class AppTable:
 
     def matches(self, app_id: str, text: str) -> bool:
         """See `SortableTable`. Ids, hostnames and the severity of its problem count."""
-        app = self._desired.app(app_id)
+        app = get_app(self._desired, app_id)
         names = () if app is None else app.claims
         return (
             text in app_id.lower()

@@ -18,7 +18,7 @@ from smartgw.features.dns.problems import (
     ZONE_REJECTED,
     ZONES_LOADING,
 )
-from smartgw.features.dns.records import KINDS
+from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.state.desired import Desired, StateDifference
@@ -60,7 +60,7 @@ class DnsFeature(Feature):
         self.nameserver.zones.start()
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        self.nameserver.follow(state, changed.zones)
+        self.nameserver.follow(state, changed_zones(changed))
 
     async def wait_applied(self) -> None:
         await self.nameserver.zones.in_force()

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import lru_cache
 from typing import Any, Final
 
+from smartgw.state.desired import Draft, Entry, StateDifference, record_of
 from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import AtParent, Signing, ZoneKey
 from smartgw_dns.zones.names import text_of
@@ -22,6 +23,7 @@ HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
 MOST_CONTENT: Final = 42_000
 """Octets of one value; what lies in one place may take several parts."""
+_ORIGINS: Final = "origins"
 ID_BYTES: Final = 10
 """Of the name of a part, which chance makes: never that of another."""
 SIGNED: Final = 2
@@ -247,6 +249,18 @@ def _describe(name: str) -> str:
     return f"zone {text_of(origin)}"
 
 
+def changed_zones(difference: StateDifference) -> frozenset[bytes]:
+    """Return the origins of the zones whose head or parts have changed."""
+    return frozenset(map(bytes.fromhex, difference.of(_ORIGINS)))
+
+
+def _index_zone(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:
+    record = record_of(new) or record_of(old)
+    origin = record.origin if isinstance(record, ZoneHead | ZonePart) else origin_of_key(key)
+    if origin is not None:
+        draft.mark(_ORIGINS, origin.hex())
+
+
 KINDS: Final = (
     Kind(
         prefix=HEADS,
@@ -257,6 +271,8 @@ KINDS: Final = (
         version=SIGNED,
         version_of=lambda head: 1 if head.signing is None else SIGNED,
         describe=_describe,
+        index=_index_zone,
+        baseline=True,
     ),
     Kind(
         prefix=PARTS,
@@ -265,5 +281,9 @@ KINDS: Final = (
         read=part_of,
         write=part_members,
         describe=_describe,
+        listed=lambda part: part.origin == INVENTORY_ORIGIN,
+        is_part=True,
+        index=_index_zone,
+        baseline=True,
     ),
 )

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
+from smartgw.base.hostnames import WILDCARD
 from smartgw.control.api import models
 from smartgw.control.api.operations import (
     About,
@@ -36,12 +37,13 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
+from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.models import Domain, DomainList, DomainsPage, DomainWrite
-from smartgw.features.domains.names import WILDCARD, NameRefused, canonical_domain, proven_at
+from smartgw.features.domains.names import NameRefused, canonical_domain, proven_at
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
@@ -50,7 +52,13 @@ from smartgw.features.domains.proofs import (
     cname_target,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered
-from smartgw.features.domains.records import DOMAINS, TOKEN_BYTES, DomainClaim, domain_key
+from smartgw.features.domains.records import (
+    DOMAINS,
+    TOKEN_BYTES,
+    DomainClaim,
+    domain_key,
+    get_claim,
+)
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
@@ -200,23 +208,23 @@ class Domains:
         watcher, durable = self._known()
         key = domain_key(domain, app_id)
         if call.service.role is Role.SESSION:
-            known = durable.desired.claim(domain, app_id) is not None
+            known = get_claim(durable.desired, domain, app_id) is not None
             _check_session(wanted, 0 if known else watcher.of_app(app_id))
         for _ in range(_ATTEMPTS):
             try:
-                if durable.desired.app(app_id) is None:
+                if get_app(durable.desired, app_id) is None:
                     await durable.look()
                 desired = durable.desired
-                if desired.app(app_id) is None:
+                if get_app(desired, app_id) is None:
                     message = f"no app {app_id} is registered; register it first"
                     raise ApiError(404, "unknown_app", message)
-                if wanted.source is not None and desired.holder(domain) != app_id:
+                if wanted.source is not None and name_holder(desired, domain) != app_id:
                     await self._transfer(call, durable, domain, wanted.source, app_id)
                     desired = durable.desired
                 stored = desired.stored(key)
                 before = None if stored is None else stored.record
                 assert before is None or isinstance(before, DomainClaim)
-                if desired.holder(domain) == app_id and (before is None or not before.served):
+                if name_holder(desired, domain) == app_id and (before is None or not before.served):
                     raise _taken(f"{domain} is one of the app's hostnames, which need no proof")
                 await self._contest(watcher, before, mapped=wanted.mapped)
                 claim = requested_claim(before, domain, app_id, mapped=wanted.mapped)
@@ -276,9 +284,9 @@ class Domains:
         app_id, domain = await self._subject(call)
         watcher, durable = self._known()
         key = domain_key(domain, app_id)
-        if durable.desired.claim(domain, app_id) is None:
+        if get_claim(durable.desired, domain, app_id) is None:
             await self._look(durable)
-        claim = durable.desired.claim(domain, app_id)
+        claim = get_claim(durable.desired, domain, app_id)
         if claim is None:
             raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
         wait = watcher.wait(key)
@@ -396,7 +404,7 @@ class Domains:
         )
         if claim.proof is not None and claim.state in life.OVER:
             # Who gave it up is told like who lost it.
-            taken = desired.holder(claim.domain) not in (None, claim.app_id)
+            taken = name_holder(desired, claim.domain) not in (None, claim.app_id)
             claim = replace(claim, taken=claim.taken or taken)
         due = None if watcher is None else watcher.next_look(domain_key(claim.domain, claim.app_id))
         return {
@@ -497,11 +505,11 @@ def moved_claims(
     Raises:
         ApiError: The apps belong to different tenants, or `source` does not serve the domain.
     """
-    old = desired.app(source)
-    new = written.get(app_key(app_id), desired.app(app_id))
+    old = get_app(desired, source)
+    new = written.get(app_key(app_id), get_app(desired, app_id))
     if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
         raise _taken(f"{source} and {app_id} are not apps of one tenant")
-    held = desired.claim(domain, source)
+    held = get_claim(desired, domain, source)
     if held is None or not held.served:
         raise _taken(f"{source} has no domain {domain} that could move")
     now = time.time()

@@ -12,7 +12,7 @@ from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.api import Domains
 from smartgw.features.domains.problems import DOMAIN_UNPROVEN
-from smartgw.features.domains.records import KINDS
+from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.service import reserved
@@ -44,7 +44,7 @@ class DomainsFeature(Feature):
         return (*self._api.for_sessions, *self._api.bounds)
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        needed = changed.domains or changed.probers or self.running_watcher is not None
+        needed = changed.of(DOMAINS) or changed.of(PROBERS) or self.running_watcher is not None
         if needed and (watcher := self.watcher()) is not None:
             watcher.follow(state, changed)
 

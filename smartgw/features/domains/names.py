@@ -7,10 +7,9 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from smartgw.base.hostnames import HOSTNAME_BYTES, MAX_HOSTNAME, canonical_label
+from smartgw.base.hostnames import HOSTNAME_BYTES, MAX_HOSTNAME, WILDCARD, canonical_label
 from smartgw.base.reserved_names import Reserved
 
-WILDCARD: Final = "*."
 SPECIAL_USE: Final = frozenset(
     ("local", "localhost", "internal", "onion", "alt", "invalid", "arpa")
 )
@@ -19,11 +18,6 @@ SPECIAL_USE: Final = frozenset(
 _FULL_STOPS = str.maketrans("\u3002\uff0e\uff61", "...")
 # WHATWG URL 3.5: a host whose last label is a number is an IPv4 address, or an error.
 _ENDS_IN_NUMBER = re.compile(r"(?:[^\s/:?#@\[\]%\\<>^|]*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?\Z")
-
-
-def wildcard_of(name: str) -> str:
-    """Return the wildcard domain that matches a hostname."""
-    return WILDCARD + name.partition(".")[2]
 
 
 class NameFault(StrEnum):

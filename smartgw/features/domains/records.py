@@ -4,15 +4,18 @@ A check without a new result is not written. So a record has the present state, 
 result of each cluster.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 from typing import Any, Final
 
-from smartgw.base.hostnames import is_hostname
+from smartgw.base.hostnames import WILDCARD, is_hostname
+from smartgw.features.apps.queries import ROUTING, app_of_claim, apps_below
+from smartgw.features.apps.records import APPS, app_key
 from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life
-from smartgw.features.domains.names import WILDCARD
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.state.kinds import Kind
+from smartgw.routing.table import domain_id
+from smartgw.state.desired import Desired, Draft, Entry, record_of
+from smartgw.state.kinds import Kind, claims_of
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import check_members
 
@@ -219,6 +222,23 @@ def _time(members: Mapping[str, Any], name: str) -> float:
     return float(value)
 
 
+def get_claim(desired: Desired, domain: str, app_id: str) -> DomainClaim | None:
+    """Return the claim of an app to a domain, or None."""
+    return desired.get(domain_key(domain, app_id), DomainClaim)
+
+
+def _index_claim(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> None:
+    had, has = claims_of(record_of(old)), claims_of(record_of(new))
+    for domain in (*had, *has):
+        draft.mark(ROUTING, domain_id(domain))
+        if had != has and domain.startswith(WILDCARD):
+            draft.mark_later(ROUTING, _below_wildcards, domain)
+
+
+def _below_wildcards(desired: Desired, wildcards: Set[str]) -> Iterator[str]:
+    return apps_below(desired, wildcards.__contains__)
+
+
 KINDS: Final = (
     Kind(
         prefix=DOMAINS,
@@ -227,6 +247,12 @@ KINDS: Final = (
         read=claim_of,
         write=claim_members,
         describe=lambda name: f"domain {bytes.fromhex(name.partition('.')[0]).decode()}",
+        parent=lambda key: f"{APPS}.{key.rpartition('.')[2]}",
+        references=lambda _, claim: (app_key(claim.app_id),),
+        index=_index_claim,
+        claims=lambda claim: claim.claims,
+        claimant=app_of_claim,
+        baseline=True,
     ),
     Kind(
         prefix=PROBERS,
@@ -234,5 +260,7 @@ KINDS: Final = (
         key=lambda prober: prober_key(prober.cluster, prober.gateway),
         read=prober_of,
         write=prober_members,
+        versioned=False,
+        baseline=True,
     ),
 )

@@ -17,6 +17,13 @@ from weakref import WeakValueDictionary
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.features.apps.queries import (
+    app_tenant,
+    changed_apps,
+    get_app,
+    name_holder,
+    serving_app,
+)
 from smartgw.features.apps.records import app_key
 from smartgw.features.domains import hints
 from smartgw.features.domains import lifecycle as life
@@ -27,7 +34,9 @@ from smartgw.features.domains.problems import DOMAIN_UNPROVEN
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict, verdict_of
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered
 from smartgw.features.domains.records import (
+    DOMAINS,
     MAX_SEEN,
+    PROBERS,
     DomainClaim,
     DomainProber,
     Look,
@@ -35,7 +44,7 @@ from smartgw.features.domains.records import (
     prober_key,
 )
 from smartgw.features.domains.scheduler import LookTurns
-from smartgw.features.tenants.ownership import suspended_holder
+from smartgw.routing.policy import AppState
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import (
     Conflict,
@@ -201,20 +210,20 @@ class DomainWatcher:
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
-        for key in difference.probers:
+        for key in difference.of(PROBERS):
             prober = desired.record(key)
             if isinstance(prober, DomainProber) and prober.cluster == self._cluster:
                 self._probers[prober.gateway] = prober.at
             elif prober is None and key == prober_key(self._cluster, self._gateway):
                 self._present_until = 0.0  # a restored bucket lacks this gateway's record
                 self._wake.set()
-        if len(difference.domains) > SLICE:
-            self._untaken += difference.domains
+        if len(difference.of(DOMAINS)) > SLICE:
+            self._untaken += difference.of(DOMAINS)
             self._wake.set()
         else:
-            for key in difference.domains:
+            for key in difference.of(DOMAINS):
                 self._take(key, desired)
-        apps, ours = difference.apps, self._of_app
+        apps, ours = changed_apps(difference), self._of_app
         for app_id in apps if len(apps) < len(ours) else tuple(ours):
             if app_id in apps and app_id in ours and _is_gone(app_id, desired):
                 # Its names are free at once, and its records prove nothing for the next one.
@@ -349,7 +358,7 @@ class DomainWatcher:
 
     def _slot_holder(self, app_id: str) -> str:
         """Return whose share a check uses: the tenant's, or the app's own if it has no tenant."""
-        app = self._durable.desired.app(app_id)
+        app = get_app(self._durable.desired, app_id)
         if app is None or app.belongs_to == DEFAULT_TENANT:
             return f"app {app_id}"
         return f"tenant {app.tenant}"
@@ -470,7 +479,7 @@ class DomainWatcher:
         If its own proof is gone, its claim is released. Raises StateUnavailable, Conflict.
         """
         desired = self._durable.desired
-        holder = desired.holder(claim.domain)
+        holder = name_holder(desired, claim.domain)
         if holder is None or holder == claim.app_id:
             return False
         stored = desired.stored(domain_key(claim.domain, holder))
@@ -555,3 +564,11 @@ def _course(claim: DomainClaim) -> tuple[object, ...]:
 def _row(claim: DomainClaim) -> float:
     """Return the start of the present series of checks: that of the state, or the last request."""
     return max(claim.since, claim.asked) if claim.state is ClaimState.PENDING else claim.since
+
+
+def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
+    """Return the suspended app of the same tenant that gets the requests for a claim's domain."""
+    app = get_app(desired, serving_app(desired, claim.domain) or "")
+    if app is None or app.state is not AppState.SUSPENDED:
+        return None
+    return app.app_id if app.belongs_to == app_tenant(desired, claim.app_id) else None

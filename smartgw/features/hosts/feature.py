@@ -24,7 +24,7 @@ from smartgw.features.hosts.problems import (
     HOSTS_RESTORED,
     HOSTS_UNHEARD,
 )
-from smartgw.features.hosts.records import KINDS
+from smartgw.features.hosts.records import DRAINS, KINDS, drained_hosts
 from smartgw.features.hosts.trust import Trust
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.proxy.worker import topics
@@ -95,10 +95,10 @@ class HostsFeature(Feature):
         self.state.start(lambda: self.context.readiness.listened)
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        if changed.drains:
+        if changed.of(DRAINS):
             cluster = self.context.settings.cluster
             self.known.follow_drains(
-                {one.host_id for one in state.drains() if one.cluster == cluster}
+                {one.host_id for one in drained_hosts(state) if one.cluster == cluster}
             )
 
     def prepare_reload(self, settings: Settings) -> None:

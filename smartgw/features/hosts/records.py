@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Any, Final, cast
 
 from smartgw.features.hosts.tokens import EnrolmentToken, check_digest
+from smartgw.state.desired import Desired
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
@@ -144,6 +145,11 @@ def _enrolment_members(enrolment: Enrolment) -> dict[str, Any]:
     }
 
 
+def drained_hosts(desired: Desired) -> list[HostDrain]:
+    """Return the drained hosts of all clusters."""
+    return [*filter(None, (desired.get(key, HostDrain) for key in desired.listed(DRAINS)))]
+
+
 KINDS: Final = (
     Kind(
         prefix=ENROLMENTS,
@@ -154,6 +160,8 @@ KINDS: Final = (
         describe=lambda name: (
             f"enrolment {name}" if name.count(".") == 1 else f"{ENROLMENTS}.{name}"
         ),
+        history="kept",
+        baseline=True,
     ),
     Kind(
         prefix=TOKENS,
@@ -162,6 +170,7 @@ KINDS: Final = (
         read=token_of,
         write=token_members,
         describe="enrolment token {}".format,
+        listed=lambda _: True,
     ),
     Kind(
         prefix=DRAINS,
@@ -170,5 +179,6 @@ KINDS: Final = (
         read=read_drain,
         write=asdict,
         describe="drain of host {}".format,
+        listed=lambda _: True,
     ),
 )

@@ -7,6 +7,7 @@ from smartgw.features.hosts.tokens import check_digest
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, ApiKey
 from smartgw.proxy.auth.scopes import read_scope
 from smartgw.routing.access_policy import read_budget, write_budget
+from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import check_patterns
 from smartgw_hosts.protocol.ids import check_app_id, check_id
@@ -117,6 +118,16 @@ def _time(name: str, value: object) -> float:
     return float(value)
 
 
+def get_api_key(desired: Desired, key_id: str) -> ApiKey | None:
+    """Return an API key, or None."""
+    return desired.get(key_key(key_id), ApiKey)
+
+
+def changed_key_ids(difference: StateDifference) -> frozenset[str]:
+    """Return the IDs of the API keys that have changed."""
+    return frozenset(key.partition(".")[2] for key in difference.of(KEYS))
+
+
 KINDS: Final = (
     Kind(
         prefix=KEYS,
@@ -125,5 +136,7 @@ KINDS: Final = (
         read=key_of_members,
         write=key_members,
         describe="API key {}".format,
+        tenants=lambda key: (key.tenant,),
+        frees_quota=lambda key: key is None or key.revoked is not None,
     ),
 )

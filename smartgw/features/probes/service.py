@@ -16,6 +16,7 @@ from smartgw.base.settings.load import split_host_port
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.workers.data_plane import DataPlane
+from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, name_holder
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.probes.addresses import addresses_of
@@ -130,8 +131,8 @@ class Probes:
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Take a change of the state in force. A state that is read anew has changed no name."""
         before, self._desired = self._desired, desired
-        if before is not None and len(difference.apps) <= MAX_CHANGE:
-            had, has = (_hostnames(state, difference.apps) for state in (before, desired))
+        if before is not None and len(changed_apps(difference)) <= MAX_CHANGE:
+            had, has = (_hostnames(state, changed_apps(difference)) for state in (before, desired))
             for name in had - has:
                 self._names.remove(name)
             self._doubt(has - had)
@@ -155,7 +156,7 @@ class Probes:
         """Return the tenant that serves a hostname, or "" for the gateway's own names."""
         if self._desired is None:
             return ""
-        return self._desired.tenant_of(self._desired.holder(hostname) or "") or ""
+        return app_tenant(self._desired, name_holder(self._desired, hostname) or "") or ""
 
     # ---- looking ----
 
@@ -201,8 +202,8 @@ def _hostnames(desired: Desired, changed: Iterable[str]) -> set[str]:
     """Return the hostnames of some apps and domains. Labels need no record of their own."""
     names: set[str] = set()
     for app_id in changed:
-        if (domain := domain_of(app_id)) is not None and desired.holder(domain) is not None:
+        if (domain := domain_of(app_id)) is not None and name_holder(desired, domain) is not None:
             names.add(domain)
-        elif (app := desired.app(app_id)) is not None:
+        elif (app := get_app(desired, app_id)) is not None:
             names.update(app.hostnames)
     return names

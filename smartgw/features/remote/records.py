@@ -85,5 +85,6 @@ KINDS: Final = (
         read=read_gateway,
         write=asdict,
         describe="gateway {}".format,
+        tenants=lambda gateway: gateway.tenants,
     ),
 )

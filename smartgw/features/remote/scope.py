@@ -11,6 +11,7 @@ from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret
+from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only, secret_keys_of
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_records import PLATFORM, RULE_PARTS, RULES, rules_key
 from smartgw.features.domains.records import DOMAINS
@@ -58,14 +59,14 @@ class Portion:
         keys = set(desired.records.differing(self._desired.records))
         before, self._desired = self._desired, desired
         moved = self._follow_apps(before, keys)
-        keys.update(map(app_key, desired.deployed.differing(before.deployed)))
+        keys.update(map(app_key, desired.index(DEPLOYED).differing(before.index(DEPLOYED))))
         hosts = {key for key in keys if kind_of(key) in _OF_HOSTS}
         if hosts or moved:
             self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
             self._follow_hosts(moved & self._apps)
         keys |= self._follow_dependents(keys)
         # The plugins of all apps run there too, and need their secrets.
-        copied = (*desired.secret_keys(PLATFORM).values(), *keys_for(desired, self._tenants))
+        copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
         derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrolments
         wanted = {key: self._value(key) if self._has(key) else None for key in keys}
         wanted |= dict.fromkeys(self._derived) | derived
@@ -80,7 +81,7 @@ class Portion:
 
     def _value(self, key: str) -> bytes | None:
         record = self._desired.record(key)
-        if isinstance(record, App) and self._desired.is_catalog_only(record.app_id):
+        if isinstance(record, App) and is_catalog_only(self._desired, record.app_id):
             # The catalog that closes the app may belong to a tenant outside the portion.
             return encode(record.as_internal())
         return value_of(self._desired.records.get(key))
@@ -99,7 +100,8 @@ class Portion:
             app.app_id
             for app in apps
             if isinstance(app, App)
-            and (self._desired.tenant_of(app.app_id) in self._tenants) != (app.app_id in self._apps)
+            and (app_tenant(self._desired, app.app_id) in self._tenants)
+            != (app.app_id in self._apps)
         }
         self._apps ^= moved
         return moved

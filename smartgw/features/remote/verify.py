@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from smartgw.state.desired import Desired, Draft, Skipped, StateDifference, app_of_claim, stored_of
+from smartgw.features.apps.queries import app_of_claim
+from smartgw.state.desired import Desired, Draft, Skipped, StateDifference, stored_of
 from smartgw.state.disk.bundle import BUNDLE, DIFFERENCE, BundleHead, HighestSeen, read_bundle
 from smartgw.state.disk.checksums import Checksums
 from smartgw.state.disk.signed import FileFault, SnapshotRefused

@@ -26,6 +26,7 @@ from smartgw.control.api.responses import ApiError, BadBody, rfc3339
 from smartgw.control.api.rights import need, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import RULE_PARTS
 from smartgw.features.changes.api.document import name_of, pointer_to
@@ -55,7 +56,6 @@ from smartgw.features.rollouts.writes import (
     split,
     written_by,
 )
-from smartgw.features.tenants.ownership import tenants_of
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
 from smartgw.state.kinds import kind_of
@@ -371,7 +371,7 @@ def _check_domains(desired: Desired, facts: StateChange) -> None:
     for key, claim in facts.items():
         if not isinstance(claim, DomainClaim):
             continue
-        if facts.get(app_key(claim.app_id), desired.app(claim.app_id)) is None:
+        if facts.get(app_key(claim.app_id), get_app(desired, claim.app_id)) is None:
             message = (
                 f"domains are claimed at once, but app {claim.app_id} is not registered until the "
                 "rollout is complete; add the domain afterward, or apply without a rollout"
@@ -396,7 +396,7 @@ def _named(strategy: Strategy) -> list[str]:
 def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:
     """Return whose records a change writes or deletes, or None if some are the platform's."""
     owners = [
-        tenants_of(state, record)
+        state.tenants_of(record)
         for state in (desired, desired.after(change)[0])
         for key in change
         if (record := state.record(key)) is not None

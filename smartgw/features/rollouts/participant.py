@@ -9,8 +9,9 @@ from smartgw.control.health.heartbeat import ReportedRollout
 from smartgw.control.health.traffic import STEP
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.control.sync.applier import Acceptance
-from smartgw.control.sync.nacks import NackReason, missing_plugin
+from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
+from smartgw.features.apps.queries import missing_plugin, routing_update
 from smartgw.features.apps.records import app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
 from smartgw.features.rollouts.data.extension import TRIALS
@@ -121,7 +122,7 @@ def _after(desired: Desired, pinned: Pinned) -> Desired:
 
 def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Trial:
     """Return a rollout for the data path. `after` is the state with its records."""
-    updates = {app_id: after.update(app_id) for app_id in sorted(pinned.apps)}
+    updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
     known = [one for one in updates.values() if isinstance(one, AppUpdate | PlatformUpdate)]
     if not share:
         # Rules that could do harm reach no process of a gateway outside the waves.

@@ -54,5 +54,7 @@ KINDS: Final = (
         key=lambda piece: piece_key(piece.rollout_id, piece.number),
         read=piece_of,
         write=piece_members,
+        listed=lambda _: True,
+        versioned=False,
     ),
 )

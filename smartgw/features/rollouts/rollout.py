@@ -10,16 +10,17 @@ from functools import lru_cache
 from itertools import count
 from typing import Final
 
+from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import ServiceRights
-from smartgw.control.sync.facts import with_facts
+from smartgw.features.apps.facts import with_facts
+from smartgw.features.apps.queries import apps_named
 from smartgw.features.apps.records import app_of_key
 from smartgw.features.apps.rule_records import cut, ruled_app
-from smartgw.features.changes.references import apps_named
 from smartgw.features.rollouts.progress import RolloutProgress, UnixTime
-from smartgw.features.rollouts.records import FIRST, HEAD, RolloutPiece, piece_key
+from smartgw.features.rollouts.records import FIRST, HEAD, ROLLOUTS, RolloutPiece, piece_key
 from smartgw.features.rollouts.strategy import RolloutValue, Strategy
-from smartgw.state.desired import Desired, StateChange, claims_of
-from smartgw.state.kinds import decode, encode, key_of
+from smartgw.state.desired import Desired, StateChange
+from smartgw.state.kinds import claims_of, decode, encode, key_of
 
 MAX_ACTIVE: Final = 20
 MAX_KEPT: Final = 100
@@ -140,13 +141,13 @@ def rollout_in(desired: Desired, rollout_id: str) -> Rollout | None:
 
 def rollouts_in(desired: Desired) -> list[Rollout]:
     """Return all rollouts, the newest first."""
-    found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.rollouts, HEAD))
+    found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD))
     return [rollout for rollout in found if rollout is not None]
 
 
 def under_way(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
     """Yield the rollouts that still pin records."""
-    if not (ids := _ids(desired.rollouts, FIRST)):
+    if not (ids := _ids(desired.listed(ROLLOUTS), FIRST)):
         _pinned.cache_clear()
     for rollout_id in ids:
         rollout = rollout_in(desired, rollout_id)
@@ -156,8 +157,8 @@ def under_way(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
 
 
 @lru_cache(4)
-def _ids(pieces: frozenset[tuple[str, int]], number: int) -> list[str]:
-    ids = (rollout_id for rollout_id, has in pieces if has == number)
+def _ids(keys: PersistentMap[str, None], number: int) -> list[str]:
+    ids = (key.split(".")[1] for key in keys if key.endswith(f".{number}"))
     return sorted(ids, key=lambda rollout_id: (len(rollout_id), rollout_id), reverse=True)
 
 

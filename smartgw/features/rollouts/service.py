@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from smartgw.base.readiness import Phase
+from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import PartFault, Subject
 from smartgw.control.context import Context
@@ -19,11 +20,14 @@ from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, named
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.control.workers.data_plane import DataPlane
+from smartgw.features.apps.queries import changed_apps
+from smartgw.features.domains.records import DOMAINS
 from smartgw.features.rollouts.leader import advance, finish, reauthorize
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.participant import Participant
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.progress import RolloutState
+from smartgw.features.rollouts.records import ROLLOUTS
 from smartgw.features.rollouts.reports import Hearing, report_seconds
 from smartgw.features.rollouts.rollout import Rollout, rollout_in, under_way
 from smartgw.features.rollouts.settings import RolloutsConfig
@@ -87,7 +91,7 @@ class Rollouts:
 
     def follow(self, desired: Desired, difference: StateDifference) -> None:
         """Take a change of the state in force."""
-        if difference.rollouts:
+        if difference.of(ROLLOUTS):
             found = [*under_way(desired)]
             before, self._known = self._known, {rollout.id: rollout for rollout, _ in found}
             self._apps = frozenset(app for _, pinned in found for app in pinned.apps)
@@ -95,9 +99,9 @@ class Rollouts:
                 self._note(before.get(rollout_id), rollout_in(desired, rollout_id))
             (self._active.set if found else self._active.clear)()
         if (
-            difference.rollouts
-            or (self._known and (difference.secrets or difference.domains))
-            or not self._apps.isdisjoint(difference.apps)
+            difference.of(ROLLOUTS)
+            or (self._known and (difference.of(SECRETS) or difference.of(DOMAINS)))
+            or not self._apps.isdisjoint(changed_apps(difference))
         ):
             self._changed.set()
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.secrets import Secret
-from smartgw.control.sync.facts import is_fact, with_facts, with_narrower_facts
+from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
+from smartgw.features.apps.queries import app_of_claim, apps_named, secret_keys_of
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import PLATFORM, ruled_app, rules_key
-from smartgw.features.changes.references import apps_named
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.records import FIRST, HEAD, piece_key
 from smartgw.features.rollouts.rollout import (
@@ -27,9 +27,9 @@ from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
 from smartgw.features.tenants.grants import shared_deployments
 from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, StateChange, app_of_claim, claims_of
+from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken
-from smartgw.state.kinds import Record, key_of, kind_of, subject_of
+from smartgw.state.kinds import Record, claims_of, key_of, kind_of, subject_of
 
 _KEPT_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
@@ -200,7 +200,7 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
         return wider or not isinstance(record, App) or record.tenant != new.tenant
     if record is None and isinstance(before, Secret):
         after, _ = desired.after(pinned.change)
-        return any(key in after.secret_keys(app_id).values() for app_id in pinned.apps)
+        return any(key in secret_keys_of(after, app_id).values() for app_id in pinned.apps)
     if not isinstance(before, App) or before.app_id not in pinned.needs:
         return False
     if not isinstance(record, App) or record.tenant != before.tenant:

@@ -9,6 +9,14 @@ from typing import Any
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, secrets_in
+from smartgw.features.apps.queries import (
+    app_secrets,
+    app_tenant,
+    apps_using,
+    get_app,
+    get_rules,
+    secret_keys_of,
+)
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead, rules_key
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
@@ -80,7 +88,7 @@ class Entitlements:
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(ruled):
             _check_rules(after, app_id)
-        for app_id in sorted(ruled.union(after.using(grown) if grown else ())):
+        for app_id in sorted(ruled.union(apps_using(after, grown) if grown else ())):
             _check_expansion(after, app_id)
 
     def _check_quotas(self, desired: Desired, change: StateChange, tenant: Tenant) -> None:
@@ -93,7 +101,7 @@ class Entitlements:
 
     def _check_unused(self, desired: Desired, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):
-            users = sorted(map(subject_of, map(rules_key, desired.using({record.key}))))
+            users = sorted(map(subject_of, map(rules_key, apps_using(desired, {record.key}))))
         else:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
             users = [f"its apps ({count:,}); delete or move them first"] if count else []
@@ -130,7 +138,7 @@ def _enforced(tenant: Tenant) -> set[Quota]:
 
 def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> None:
     """Raise NotEntitled if an app gets a hostname without a proof, and has more than `most`."""
-    had = (desired.app(app.app_id) or App(app.app_id)).hostnames
+    had = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
     if len(app.hostnames) > most and {*app.hostnames}.difference(had):
         remedy = "prove a domain with: smartgw domains add"
         raise NotEntitled(tenant, f"may have {most} hostnames an app; {remedy}")
@@ -138,7 +146,7 @@ def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> No
 
 def rules_in(desired: Desired, app_id: str) -> tuple[list[Any], list[Any]]:
     """Return the routes of an app and all entries of its plugins, as JSON values."""
-    rules: dict[str, Any] = json.loads(desired.rules(app_id) or b"{}")
+    rules: dict[str, Any] = json.loads(get_rules(desired, app_id) or b"{}")
     routes = rules.get("routes") or []
     return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
 
@@ -147,15 +155,15 @@ def _brings_rules(desired: Desired, record: object) -> bool:
     """Return whether a record moves an app with rules to another tenant."""
     return (
         isinstance(record, App)
-        and desired.tenant_of(record.app_id) != record.belongs_to
+        and app_tenant(desired, record.app_id) != record.belongs_to
         and rules_key(record.app_id) in desired.records
     )
 
 
 def _check_expansion(desired: Desired, app_id: str) -> None:
     """Refuse rules that no gateway would load, even where no quota applies or it was raised."""
-    sizes = {secret.name: secret.size for secret in desired.secrets(app_id)}
-    total = sum(sizes.get(name, 0) for name in secrets_in(desired.rules(app_id)))
+    sizes = {secret.name: secret.size for secret in app_secrets(desired, app_id)}
+    total = sum(sizes.get(name, 0) for name in secrets_in(get_rules(desired, app_id)))
     if total > MAX_REVEALED_BYTES:
         message = (
             f"The secrets in the {subject_of(rules_key(app_id))} would expand to {total:,} bytes, "
@@ -165,7 +173,7 @@ def _check_expansion(desired: Desired, app_id: str) -> None:
 
 
 def _check_rules(desired: Desired, app_id: str) -> None:
-    name, subject = desired.tenant_of(app_id), subject_of(rules_key(app_id))
+    name, subject = app_tenant(desired, app_id), subject_of(rules_key(app_id))
     tenant = None if name is None else desired.record(tenant_key(name))
     if isinstance(tenant, Tenant):
         routes, entries = rules_in(desired, app_id)
@@ -176,7 +184,7 @@ def _check_rules(desired: Desired, app_id: str) -> None:
         if tenant.plugins is not None and (others := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"
             raise NotEntitled(tenant, f"may not use the plugin {min(others)}; it may use {allowed}")
-    for secret, key in desired.secret_keys(app_id).items():
+    for secret, key in secret_keys_of(desired, app_id).items():
         if desired.record(key) is None:
             whose = "--platform" if name is None else f"--tenant {name}"
             remedy = f"smartgw secrets set {secret} {whose}"

@@ -8,14 +8,15 @@ matter which record is written, or in which order.
 import math
 from collections.abc import Iterator, Mapping
 
+from smartgw.base.hostnames import wildcard_of
 from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
-from smartgw.features.apps.records import App, app_key, app_of_key
+from smartgw.features.apps.queries import app_tenant, get_app, get_rules, name_holder
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.domains.lifecycle import OVER
-from smartgw.features.domains.names import wildcard_of
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.domains.service import suspended_holder
 from smartgw.features.tenants.entitlements import rules_in
-from smartgw.features.tenants.ownership import suspended_holder
 from smartgw.routing.access_policy import LlmTerms
 from smartgw.routing.model_catalogue import Catalogue
 from smartgw.routing.policy import AppState
@@ -62,10 +63,10 @@ def check_grants(desired: Desired, change: StateChange) -> None:
             if _deployments(record):
                 catalogs.add(record.app_id)
             moves_app |= isinstance(before, App) and before.belongs_to != record.belongs_to
-        elif (app_id := ruled_app(key)) and _deployments(desired.app(app_id)):
+        elif (app_id := ruled_app(key)) and _deployments(get_app(desired, app_id)):
             catalogs.add(app_id)
     if moves_app:
-        catalogs.update(filter(None, map(app_of_key, desired.listed)))
+        catalogs.update(filter(None, map(app_of_key, desired.listed(APPS))))
     if not named and not catalogs:
         return
     after, _ = desired.after(change)
@@ -85,14 +86,14 @@ def shared_deployments(desired: Desired, app: App | None) -> set[Grant]:
     return {
         grant
         for grant in _deployments(app)
-        if grant[2] != app.app_id and desired.tenant_of(grant[2]) != app.belongs_to
+        if grant[2] != app.app_id and app_tenant(desired, grant[2]) != app.belongs_to
     }
 
 
 def deployed_apps(desired: Desired) -> Iterator[str]:
     """Yield the ids of the apps that catalogs send calls to."""
-    for app_id in filter(None, map(app_of_key, desired.listed)):
-        yield from (deployed for _, _, deployed in _deployments(desired.app(app_id)))
+    for app_id in filter(None, map(app_of_key, desired.listed(APPS))):
+        yield from (deployed for _, _, deployed in _deployments(get_app(desired, app_id)))
 
 
 def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
@@ -127,15 +128,15 @@ def _check_claim(
 
 def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceRights) -> None:
     """An unproven hostname does not take a name from another tenant's or a suspended wildcard."""
-    old = before.app(app.app_id)
+    old = get_app(before, app.app_id)
     for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
-        holder = after.app(after.holder(wildcard_of(name)) or "")
+        holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
         if holder is None or holder.app_id == app.app_id:
             continue
         vouched = app.belongs_to == DEFAULT_TENANT and rights.sees(holder.belongs_to)
         if holder.belongs_to != app.belongs_to and not vouched:
             raise NameTaken(name, holder.app_id)
-        takes_over = before.holder(name) is None
+        takes_over = name_holder(before, name) is None
         if takes_over and holder.state is AppState.SUSPENDED and not rights.sees(None):
             raise _suspended(holder.app_id, name)
 
@@ -150,12 +151,12 @@ def _suspended(app_id: str, name: str) -> NotAllowed:
 
 def _check_catalog(before: Desired, after: Desired, app_id: str, rights: ServiceRights) -> None:
     """A tenant may keep or drop what it was granted on others' hosts, but not change it."""
-    old = before.app(app_id)
-    new = after.app(app_id)
+    old = get_app(before, app_id)
+    new = get_app(after, app_id)
     shared = {
         grant
         for grant in shared_deployments(after, new)
-        if not rights.sees(after.tenant_of(grant[2]))
+        if not rights.sees(app_tenant(after, grant[2]))
     }
     if not shared:
         return
@@ -182,7 +183,7 @@ def _check_catalog(before: Desired, after: Desired, app_id: str, rights: Service
         raise _shared(app_id, action)
     if _app_budget(new) > _app_budget(old):
         raise _shared(app_id, "raise or remove budget.app")
-    if before.rules(app_id) != after.rules(app_id) and (
+    if get_rules(before, app_id) != get_rules(after, app_id) and (
         _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
     ):
         raise _shared(app_id, "change rules that use rewrite, strip_path or python")
@@ -212,8 +213,8 @@ def _app_budget(catalog: App | None) -> float:
 
 def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_written: bool) -> None:
     """The platform grants access explicitly, never as a side effect of what a tenant wrote."""
-    old = shared_deployments(before, before.app(app_id))
-    added = shared_deployments(after, after.app(app_id)) - old
+    old = shared_deployments(before, get_app(before, app_id))
+    added = shared_deployments(after, get_app(after, app_id)) - old
     if not added:
         return
     deployed = min(grant[2] for grant in added)
@@ -223,7 +224,11 @@ def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_writte
             "uses it. Remove that deployment first, or move both apps in one change."
         )
         raise ChangeRefused("in_use", message)
-    if not old and before.rules(app_id) == after.rules(app_id) and _rewrites_paths(after, app_id):
+    if (
+        not old
+        and get_rules(before, app_id) == get_rules(after, app_id)
+        and _rewrites_paths(after, app_id)
+    ):
         message = (
             f'The rules of app "{app_id}" rewrite paths, so they could reach any path on the hosts '
             f'of "{deployed}", which is outside its tenant. Remove rewrite, strip_path and python '

@@ -1,7 +1,7 @@
 """The records of tenants and secrets (contract 16.16, 16.17)."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
 from ipaddress import ip_network
@@ -9,7 +9,10 @@ from operator import attrgetter
 from typing import Any, Final
 
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name
+from smartgw.features.apps.queries import ROUTING, TENANT_POLICIES, TenantPolicy, apps_using
+from smartgw.features.apps.records import App
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
+from smartgw.state.desired import Desired, Draft, Entry, record_of
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import check_members
@@ -168,6 +171,25 @@ def read_ids(members: Mapping[str, Any], name: str) -> tuple[str, ...]:
     return tuple(check_id(name, one) for one in ids)
 
 
+def _index_tenant(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
+    name, tenant = key.partition(".")[2], record_of(new)
+    policy = None
+    if isinstance(tenant, Tenant) and (tenant.suspended or tenant.networks):
+        policy = TenantPolicy(tenant.suspended, tenant.networks)
+    policies = draft.index(TENANT_POLICIES)
+    if policy != policies.get(name):
+        draft.mark_later(ROUTING, _apps_of, name)
+        if policy is None:
+            policies.drop(name)
+        else:
+            policies.put(name, policy)
+
+
+def _apps_of(desired: Desired, tenants: Set[str]) -> Iterator[str]:
+    # O(n), but only the operator can suspend a tenant or change its networks.
+    return (app.app_id for app in desired.all_of(App) if app.belongs_to in tenants)
+
+
 KINDS: Final = (
     Kind(
         prefix=TENANTS,
@@ -176,6 +198,8 @@ KINDS: Final = (
         read=read_tenant,
         write=tenant_members,
         describe="tenant {}".format,
+        tenants=lambda tenant: (tenant.tenant,),
+        index=_index_tenant,
     ),
     Kind(
         prefix=SECRETS,
@@ -184,5 +208,9 @@ KINDS: Final = (
         read=read_secret,
         write=asdict,
         describe="secret {}".format,
+        tenants=lambda secret: () if secret.tenant is None else (secret.tenant,),
+        listed=lambda _: True,
+        index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_using, key),
+        history="none",
     ),
 )

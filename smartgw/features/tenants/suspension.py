@@ -1,6 +1,6 @@
 """Refuses the writes of suspended tenants (contract 16.16)."""
 
-from smartgw.features.tenants.ownership import tenants_of
+from smartgw.features.apps.queries import is_tenant_suspended
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 
@@ -34,6 +34,6 @@ def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
     for key, record in change.items():
         versions = [one for one in (desired.record(key), record) if one is not None]
         for version in versions:
-            for tenant in author.rights.tenants.intersection(tenants_of(desired, version)):
-                if desired.is_tenant_suspended(tenant):
+            for tenant in author.rights.tenants.intersection(desired.tenants_of(version)):
+                if is_tenant_suspended(desired, tenant):
                     raise TenantSuspended(tenant)

@@ -10,6 +10,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.workers.handover import Taking
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi
 from smartgw.features.tunnels.data.topics import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
@@ -46,7 +47,7 @@ class TunnelsFeature(Feature):
         self.service.start()
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
-        if changed.enrolments and self._hosts.trust is not None:
+        if (changed.of(ENROLMENTS) or changed.of(TOKENS)) and self._hosts.trust is not None:
             self._hosts.trust.enrol(self.service.follow(state))
 
     async def stop(self) -> None:

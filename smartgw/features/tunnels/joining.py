@@ -14,6 +14,7 @@ from typing import Final
 
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.base.settings.load import Settings, split_host_port
+from smartgw.features.apps.queries import app_names, get_app, is_internal_app, name_holder
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
@@ -178,15 +179,17 @@ def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
 
 def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
     """Return the URL of an app at this gateway's listeners, or "" if it has no public URL."""
-    if desired is not None and desired.is_internal(app_id):
+    if desired is not None and is_internal_app(desired, app_id):
         return ""
-    app = None if desired is None else desired.app(app_id)
+    app = None if desired is None else get_app(desired, app_id)
     hostnames: Sequence[str] = ()
     if desired is not None and app is not None:
-        label, hostnames = desired.names(app)
+        label, hostnames = app_names(desired, app)
     else:
         reserved = Reserved.of(settings.base_domains, settings.hostnames).labels
-        taken = app_id in reserved or (desired is not None and desired.holder(app_id) is not None)
+        taken = app_id in reserved or (
+            desired is not None and name_holder(desired, app_id) is not None
+        )
         label = None if taken or settings.apps == "registered" else default_label(app_id)
     if label is not None and settings.base_domains:
         hostnames = [f"{label}.{settings.base_domains[0]}"]

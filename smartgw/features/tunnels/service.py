@@ -25,6 +25,7 @@ from smartgw.base.telemetry.problem import PartFault
 from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.control.health.heartbeat import MAX_IDLE, REPORT_SECONDS
+from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
@@ -437,7 +438,7 @@ class HostTunnels:
         """
         durable = self._gateway.durable
         for app_id in granted:
-            app = None if durable is None else durable.desired.app(app_id)
+            app = None if durable is None else get_app(durable.desired, app_id)
             if app is not None and app.belongs_to != DEFAULT_TENANT:
                 return f"tenant {app.tenant}"
         return f"apps {','.join(sorted(granted))}"

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from smartgw.state.desired import UNVERSIONED, Desired, Draft, Skipped, Stored, stored_of, value_of
+from smartgw.state.desired import Desired, Draft, Skipped, Stored, stored_of, value_of
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
@@ -27,6 +27,7 @@ from smartgw.state.disk.bundle import (
 from smartgw.state.disk.checksums import Checksums, RecordValues
 from smartgw.state.disk.folder import BundleWriter, Stamp, check, stamp_of
 from smartgw.state.disk.signed import COUNTS, FileFault, Form, SnapshotRefused, malformed
+from smartgw.state.kinds import kind_at
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 _log = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ def _entry(desired: Desired, before: Desired | None, stamp: Stamp, identity: Ide
         if (stored := desired.records.get(key)) is None:
             return None
         words = f"{stored.revision} {stored.time!r} {stored.mark:x}".encode()
-        in_bundle = before is None and not key.startswith(UNVERSIONED)
+        in_bundle = before is None and kind_at(key).versioned
         return words if in_bundle else b"%b %b" % (words, value_of(stored) or b"")
 
     keys = desired.records if before is None else desired.records.differing(before.records)

@@ -19,6 +19,7 @@ from pydantic import BaseModel
 from smartgw.control.api.operations import Call, Reply
 from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.api.models import AppWrite
+from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.domains.models import DomainWrite
 from smartgw.features.domains.prober import Claim, ProofProber, Seen
 from smartgw.features.domains.proofs import (
@@ -28,6 +29,7 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
 )
+from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired, StateDifference
@@ -69,8 +71,8 @@ class Side:
     def _follow(self, desired: Desired, difference: StateDifference) -> None:
         self.watcher.follow(desired, difference)
         for app_id in self.heirs:
-            if (app := desired.app(app_id)) is not None and app.tenant == "heir":
-                self.reached += [app_id] * (desired.holder(domain_of(app_id)) == app_id)
+            if (app := get_app(desired, app_id)) is not None and app.tenant == "heir":
+                self.reached += [app_id] * (name_holder(desired, domain_of(app_id)) == app_id)
 
     async def ask(
         self, operation: str, app_id: str, domain: str = "", body: BaseModel | None = None
@@ -98,7 +100,7 @@ class Lives:
         """Ask for a domain; returns its token."""
         status, claim = await side.ask("put_domain", app_id, domain, DomainWrite(mapped=mapped))
         assert status in (200, 201), (status, claim)
-        found = side.store.desired.claim(domain, app_id)
+        found = get_claim(side.store.desired, domain, app_id)
         assert found is not None
         return found.token
 
@@ -125,8 +127,8 @@ class Lives:
             print(f"  {domain}: {statuses}", flush=True)
             return False
         winner = apps[statuses.index(200)]
-        await until(lambda: all(s.store.desired.holder(domain) == winner for s in self.sides))
-        claims = (self.sides[0].store.desired.claim(domain, app_id) for app_id in apps)
+        await until(lambda: all(name_holder(s.store.desired, domain) == winner for s in self.sides))
+        claims = (get_claim(self.sides[0].store.desired, domain, app_id) for app_id in apps)
         return [claim is not None and claim.served for claim in claims].count(True) == 1
 
     async def inherit(self, number: int) -> bool:

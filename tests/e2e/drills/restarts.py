@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.interface import StateUnavailable
@@ -68,7 +69,7 @@ class Writer:
         desired = gateway.store.desired
         self.digest = desired.digest
         for app_id, limit in self.stored.items():
-            app = desired.app(app_id)
+            app = get_app(desired, app_id)
             # A write that was refused for want of an answer may have been stored after all.
             assert app is not None, app_id
             assert app.limit is not None, app_id

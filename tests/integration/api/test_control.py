@@ -14,6 +14,7 @@ from aiohttp import ClientSession
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
+from smartgw.features.apps.queries import get_rules
 from smartgw.routing.access_policy import write_terms
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
@@ -634,7 +635,7 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
         ]
         assert len(parts) == {3_000: 1, 4_000: 1, 1: 0}[size]
     await call("DELETE", "/api/v3/apps/shop")
-    assert desired.desired.rules("shop") is None
+    assert get_rules(desired.desired, "shop") is None
 
 
 async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:

@@ -17,7 +17,7 @@ from smartgw.features.domains import api as domains
 from smartgw.features.domains import lifecycle as life
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
-from smartgw.features.domains.records import Look
+from smartgw.features.domains.records import Look, get_claim
 from smartgw.features.domains.service import DomainWatcher
 from tests.e2e.drills.domain_lives import GONE, Table
 from tests.support.api import issuer as issuing
@@ -86,7 +86,7 @@ async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
     """7.7: after a mistake is mended one cluster sees it first; the other's hint is the old one."""
     await call("session", "PUT", body=RESERVED)
-    claim = call.store.desired.claim(DOMAIN, "shop")
+    claim = get_claim(call.store.desired, DOMAIN, "shop")
     assert claim is not None
     call.dns.tokens[DOMAIN].add(claim.token)
     looks = {

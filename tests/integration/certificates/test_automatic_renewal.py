@@ -24,6 +24,7 @@ import pytest
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.problem import ProblemType, Severity
 from smartgw.base.vault import Vault, make_vault, sealed_by
+from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import register
 from smartgw.features.certificates import rotation
 from smartgw.features.certificates.acme import (
@@ -147,7 +148,7 @@ class Gateway:
         """Register an app of a tenant with one hostname."""
         app_id = hostname.partition(".")[0]
         await self.state.write(register(app_id=app_id, hostnames=[hostname], tenant=tenant))
-        self.service.follow(self.state.desired, StateDifference(apps=frozenset([app_id])))
+        self.service.follow(self.state.desired, StateDifference({ROUTING: frozenset([app_id])}))
 
     def pauses(self, tenant: str = "") -> int:
         """Return how many times in a row a tenant's orders, or all orders, have been paused."""

@@ -4,12 +4,14 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from smartgw.base.vault import Vault
+from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import register
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead
 from smartgw.proxy.app_rules import ruled
@@ -177,7 +179,7 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
 
     async def send(change: list[Record]) -> None:
         difference = gateway.store(change)
-        for part in APPS.split(difference.apps, gateway.desired.update):
+        for part in APPS.split(changed_apps(difference), partial(routing_update, gateway.desired)):
             await worker._handle(Publication(APPS.name, part))
         await worker._handle(Publication(APPS_COMMITTED.name, ()))
 

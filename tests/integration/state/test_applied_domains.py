@@ -2,7 +2,9 @@
 
 from typing import Any
 
+from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import get_claim
 from smartgw.routing.policy import AppState
 from smartgw.state.kinds import kind_of
 from tests.support.state_stores import Gateways
@@ -55,7 +57,7 @@ async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
     for guess in ("old", "new", "missing"):
         theft = {"apps": {"thief": {}}, "domains": {DOMAIN: {"app": "thief", "from": guess}}}
         assert await writes.apply("beta", theft) == OK
-        claim = writes.desired.claim(DOMAIN, "thief")
+        claim = get_claim(writes.desired, DOMAIN, "thief")
         assert claim is not None
         assert claim.state is ClaimState.PENDING
         assert writes.serving(DOMAIN) == {"old"}
@@ -63,7 +65,7 @@ async def test_a_domain_cannot_be_taken(gateways: Gateways) -> None:
     move = {"domains": {DOMAIN: {"app": "new", "from": "old"}}}
     assert await writes.apply("acme", move) == "not_allowed"
     assert await writes.apply("acme", {"delete": [f"domains/old/{DOMAIN}"]}) == "not_allowed"
-    assert writes.desired.holder(DOMAIN) == "old"
+    assert name_holder(writes.desired, DOMAIN) == "old"
 
 
 async def test_a_rollback_does_not_verify_a_domain(gateways: Gateways) -> None:
@@ -71,6 +73,6 @@ async def test_a_rollback_does_not_verify_a_domain(gateways: Gateways) -> None:
     writes = await verified(gateways)
     assert await writes.apply(OPERATOR, {"delete": [f"domains/old/{DOMAIN}"]}) == OK
     assert await writes.roll_back(OPERATOR, writes.desired.generation) == OK
-    claim = writes.desired.claim(DOMAIN, "old")
+    claim = get_claim(writes.desired, DOMAIN, "old")
     assert claim is not None
     assert claim.state is ClaimState.PENDING

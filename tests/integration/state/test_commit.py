@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.features.dns.records import MOST_CONTENT
@@ -88,7 +89,7 @@ async def test_names_move_within_a_change(gateways: Gateways) -> None:
     for labels in (("x", "x"), ("live", "live")):
         with pytest.raises(NameTaken):
             await label(*labels)
-    assert (store.desired.holder("live"), store.desired.contested) == ("b", 0)
+    assert (name_holder(store.desired, "live"), store.desired.contested) == ("b", 0)
 
 
 async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:

@@ -2,12 +2,14 @@
 
 import dataclasses
 import json
+from functools import partial
 from typing import Any, cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.queries import changed_apps, name_holder, routing_update
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
@@ -104,7 +106,7 @@ class Routed:
         draft = Draft(self.desired)
         draft.take(KeyValueEntry(key, value, self.revision, 1.0))
         self.desired, difference = draft.done(self.revision, "b")
-        for part in APPS.split(difference.apps, self.desired.update):
+        for part in APPS.split(changed_apps(difference), partial(routing_update, self.desired)):
             self.table.register(*partition(cast("Any", part)))
         return self.table.publish()
 
@@ -122,9 +124,9 @@ def test_a_domain_is_served_while_its_claim_is_active() -> None:
         routed.write(claim("shop.example.com", "shop", state))
         served = state in (ClaimState.ACTIVE, ClaimState.FAILING)
         assert routed.app("shop.example.com") == ("shop" if served else None), state
-        assert routed.desired.holder("shop.example.com") == ("shop" if served else None)
+        assert name_holder(routed.desired, "shop.example.com") == ("shop" if served else None)
     routed.write(SHOP)
-    assert routed.desired.whole().apps == {"shop", domain_id("shop.example.com")}
+    assert changed_apps(routed.desired.whole()) == {"shop", domain_id("shop.example.com")}
     routed.write(app_key("shop"))
     assert routed.app("shop.example.com") is None
     routed.write(register(app_id="shop"))

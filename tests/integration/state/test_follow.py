@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from smartgw.features.apps.queries import changed_apps
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.desired import KeyValueEntry
@@ -85,7 +86,9 @@ async def test_reading_the_whole_changes_nothing(gateways: Gateways) -> None:
         assert len(other.store.desired.records) == 200
     await gateways.agree()
     assert other.store.counters["healed"] == 0
-    touched = {app_id for difference in other.changes[changes:] for app_id in difference.apps}
+    touched = {
+        app_id for difference in other.changes[changes:] for app_id in changed_apps(difference)
+    }
     assert touched == {f"app-{number}" for number in range(100)}
 
 
@@ -158,7 +161,7 @@ async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: Gateways)
     await gateways.agree()
     assert [len(gateway.changes) for gateway in (one, other)] == [count + 1 for count in changes]
     expected = {f"{prefix}-{n}" for prefix in ("app", "new") for n in range(30)}
-    assert one.changes[-1].apps == other.changes[-1].apps == expected
+    assert changed_apps(one.changes[-1]) == changed_apps(other.changes[-1]) == expected
     stored = one.store.desired.stored(app_key("kept"))
     assert stored is not None
     again = await other.store.write(register(app_id="kept", limit=5), stored.revision)

@@ -24,12 +24,13 @@ from hypothesis.stateful import (
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.queries import app_tenant, get_app, get_rules
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.changes.api.document import read_document
 from smartgw.features.changes.history import past_change
 from smartgw.features.domains.lifecycle import EXPIRES, ClaimState
-from smartgw.features.domains.records import DomainClaim
+from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.rollouts.progress import RolloutState
 from smartgw.features.rollouts.rollout import rollout_in
 from smartgw.features.tenants.records import Tenant
@@ -181,7 +182,7 @@ async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, st
     await writes.store.write(Enrolment("new", identity_of("new").public_key, "c1", ("late",)))
     await (writes.lead() if steps else writes.step(rollout_id))
     assert writes.rollouts()[0].progress.state.undone
-    assert writes.desired.app("late") is None
+    assert get_app(writes.desired, "late") is None
 
 
 async def test_suspending_a_tenant_rolls_back_its_rollouts(writes: TenantWrites) -> None:
@@ -325,14 +326,14 @@ class RandomWrites(RuleBasedStateMachine):
         desired = self.writes.desired
         covering = (name, "*." + name.partition(".")[2])
         claims = desired.all_of(DomainClaim)
-        return {desired.tenant_of(c.app_id) for c in claims if c.served and c.domain in covering}
+        return {app_tenant(desired, c.app_id) for c in claims if c.served and c.domain in covering}
 
     def check_access(self, desired: Desired) -> None:
-        access = access_of(desired.app("chat"), desired.rules("chat"))
-        own = {one for one in access if len(one) == 3 and desired.tenant_of(one[2]) == "acme"}
+        access = access_of(get_app(desired, "chat"), get_rules(desired, "chat"))
+        own = {one for one in access if len(one) == 3 and app_tenant(desired, one[2]) == "acme"}
         if any(len(one) == 3 for one in access - own):
             assert access - own <= self.granted, "a model or path was not granted"
-        assert {app_id for app_id in HOSTED if desired.app(app_id)} <= self.given
+        assert {app_id for app_id in HOSTED if get_app(desired, app_id)} <= self.given
 
     async def submit(self, author: str, change: Change, path: str) -> None:
         writes = self.writes
@@ -390,7 +391,7 @@ class RandomWrites(RuleBasedStateMachine):
 
     @rule(app_id=APP_IDS, tenant=st.sampled_from(["acme", "beta"]))
     def operator_moves_an_app(self, app_id: str, tenant: str) -> None:
-        if (app := self.writes.desired.app(app_id)) is not None:
+        if (app := get_app(self.writes.desired, app_id)) is not None:
             self.run(self.writes.write(OPERATOR, replace(app, tenant=tenant)), by_operator=True)
 
     @rule(author=st.sampled_from(["acme", "beta", OPERATOR]), back=st.integers(0, 4))
@@ -409,8 +410,8 @@ class RandomWrites(RuleBasedStateMachine):
     @rule(domain=DOMAINS, app_id=APP_IDS, release=st.sampled_from([0, 0, 1]), check=st.booleans())
     def claim_domain(self, domain: str, app_id: str, release: int, check: bool) -> None:
         desired = self.writes.desired
-        tenant = desired.tenant_of(app_id)
-        claim = desired.claim(domain, app_id)
+        tenant = app_tenant(desired, app_id)
+        claim = get_claim(desired, domain, app_id)
         if tenant is not None and (release or claim is None or not claim.served):
             state = ClaimState.RELEASED if release else ClaimState.PENDING
             self.run(self.writes.claim(tenant, domain, app_id, state))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.interface import NameTaken, StateUnavailable
@@ -44,7 +45,7 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
         other = await at_leaf.add()
         await until(lambda: other.store.desired.digest == one.store.desired.digest)
         stored = await other.store.write(register(app_id="mail"))
-        await until(lambda: one.store.desired.app("mail") is not None)
+        await until(lambda: get_app(one.store.desired, "mail") is not None)
         assert other.store.desired.digest == one.store.desired.digest
         assert stored.revision == one.store.desired.revision
         with pytest.raises(NameTaken):
@@ -53,7 +54,7 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
         hub.kill()
         with pytest.raises(StateUnavailable):
             await other.store.write(register(app_id="y"))
-        assert other.store.desired.app("shop") is not None
+        assert get_app(other.store.desired, "shop") is not None
     finally:
         await at_leaf.stop()
         await at_hub.stop()

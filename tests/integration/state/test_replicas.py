@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
@@ -87,7 +88,7 @@ async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
     await gateways.agree()
     desired = gateways.all[0].store.desired
     for app_id, limit in stored.items():
-        app = desired.app(app_id)
+        app = get_app(desired, app_id)
         assert app is not None
         # A write that was refused as unavailable may have been stored all the same, after it.
         assert app.limit is not None
@@ -133,7 +134,7 @@ async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None
         server.kill()
     with pytest.raises(StateUnavailable):
         await gateway.store.write(register(app_id="shop", limit=5), first.revision)
-    assert gateway.store.desired.app("shop") is not None
+    assert get_app(gateway.store.desired, "shop") is not None
     assert list(gateway.store.faults())
     for server in cluster.all[1:]:
         await server.start_async()

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.load import Settings
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.backup import archive
 from smartgw.features.backup.archive import (
@@ -187,7 +188,7 @@ async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways
     running.store._follower.fault = "not checked yet"
     await until(lambda: "new and empty" in running.store.fault)
     assert [fault.type for fault in running.store.faults()] == [BUCKET_LOST]
-    assert running.store.desired.app("live") is not None
+    assert get_app(running.store.desired, "live") is not None
 
 
 @pytest.mark.slow

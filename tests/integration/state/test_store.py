@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from smartgw.features.apps.queries import app_names, get_app, name_holder
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.hosts.records import enrolment_key
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
@@ -27,16 +28,16 @@ async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> 
     one, other = await gateways.add(), await gateways.add()
     stored = await one.store.write(SHOP)
     assert one.store.desired.stored(app_key("shop")) == stored
-    await until(lambda: other.store.desired.app("shop") == SHOP)
+    await until(lambda: get_app(other.store.desired, "shop") == SHOP)
     assert other.store.desired.stored(app_key("shop")) == stored
     enrolment = Enrolment("shop-1", KEY, "eu-1", ("shop",))
     enrolled = await other.store.write(enrolment)
     await until(lambda: one.store.desired.stored(enrolment_key("eu-1", "shop-1")) == enrolled)
-    assert one.changes[-1].enrolments
+    assert one.changes[-1].of(ENROLMENTS) or one.changes[-1].of(TOKENS)
     digest = await gateways.agree()
     deleted = await one.store.delete(app_key("shop"))
     assert deleted == stored
-    await until(lambda: other.store.desired.app("shop") is None)
+    await until(lambda: get_app(other.store.desired, "shop") is None)
     assert await gateways.agree() != digest
     await one.store.delete(enrolment_key("eu-1", "shop-1"))
     assert int(await gateways.agree(), 16) == 0
@@ -128,7 +129,7 @@ async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> Non
     taken = [result for result in results if isinstance(result, NameTaken)]
     assert len(taken) == 280, [r for r in results if isinstance(r, StateUnavailable)][:3]
     await gateways.agree()
-    holders = {f"label-{n}": stores[0].desired.holder(f"label-{n}") for n in range(20)}
+    holders = {f"label-{n}": name_holder(stores[0].desired, f"label-{n}") for n in range(20)}
     assert None not in holders.values()
     assert all(error.holder == holders[error.name] for error in taken)
     assert stores[0].desired.contested == 0
@@ -215,7 +216,7 @@ async def test_two_records_that_contradict_each_other(gateways: Gateways) -> Non
     await gateways.put(app_key("twin"), encode(twin))
     await until(lambda: other.store.desired.contested == 2)
     await gateways.agree()
-    assert one.store.desired.names(twin) == (None, ("twin.example",))
+    assert app_names(one.store.desired, twin) == (None, ("twin.example",))
     assert "2 names are claimed by more than one app" in faults_told(one.store.faults())[0]
     # Neither is written again while it claims what the other does: the holder would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
@@ -233,7 +234,7 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     await gateway.store.write(SHOP)
     gateways.nats.kill()
     await until(lambda: not gateway.store.live)
-    assert gateway.store.desired.app("shop") == SHOP
+    assert get_app(gateway.store.desired, "shop") == SHOP
     assert "It cannot be changed" in faults_told(gateway.store.faults())[0]
     assert gateway.store.age is not None
     for change in (
@@ -246,7 +247,7 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     await until(lambda: gateway.store.live)
     assert gateway.store.age == 0
     await gateway.store.write(register(app_id="x"))
-    assert gateway.store.desired.app("shop") == SHOP
+    assert get_app(gateway.store.desired, "shop") == SHOP
 
 
 async def test_what_was_written_while_we_were_away(
@@ -336,7 +337,7 @@ async def test_the_state_of_an_app_reaches_its_policy(gateways: Gateways) -> Non
     """3.4: suspended and retired are known at every gateway."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="shop", state="retired"))
-    app = gateway.store.desired.app("shop")
+    app = get_app(gateway.store.desired, "shop")
     assert app is not None
     assert app.policy.state is AppState.RETIRED
     assert jetstream.stream(BUCKET) == "KV_smartgw"

@@ -11,6 +11,7 @@ import nats
 import pytest
 
 from smartgw.features.dns import secondaries
+from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.secondaries import Secondaries
 from smartgw.features.dns.settings import DnsConfig, SecondaryConfig
 from smartgw_dns import server
@@ -49,7 +50,9 @@ async def started_anew(bus: Nats, folder: Path) -> AsyncIterator[Callable[[], in
     table = SecondaryConfig.model_validate(secondary_table(folder, "ns2", catalog="cat.test"))
     settings = DnsConfig.model_construct(secondary=(table,))
     made = Secondaries(settings, Responder(bytes(16), 0, time.time), gateway.writer)
-    gateway.follow = lambda desired, difference: made.follow_state(desired, difference.zones)
+    gateway.follow = lambda desired, difference: made.follow_state(
+        desired, changed_zones(difference)
+    )
     try:
         made.start()
         await until(lambda: made._serial)

@@ -6,6 +6,7 @@ What the bus does to a write is tests/integration/state's to show.
 import asyncio
 import time
 
+from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App
 from smartgw.state.desired import Desired, Draft, KeyValueEntry, Stored
 from smartgw.state.interface import (
@@ -48,7 +49,7 @@ class MemoryStore:
         self._meet(key_of(record), expect)
         if isinstance(record, App):
             for name in record.claims:
-                holder = self.desired.holder(name)
+                holder = name_holder(self.desired, name)
                 if name in self.reserved or holder not in (None, record.app_id):
                     raise NameTaken(name, None if name in self.reserved else holder)
         return self._take(key_of(record), encode(record))

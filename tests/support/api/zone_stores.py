@@ -4,7 +4,7 @@ from pathlib import Path
 
 from smartgw.base.settings.load import Settings
 from smartgw.base.settings.vault import VaultConfig
-from smartgw.features.dns.records import ZoneHead
+from smartgw.features.dns.records import ZoneHead, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.desired import Stored
 from smartgw.state.kinds import Record
@@ -51,5 +51,5 @@ def with_zones(
     store = store or Store()
     dns = store.dns = Nameserver(settings, (), store, None)
     dns.zones.start()
-    dns.zones.follow(store.desired, store.desired.whole().zones)
+    dns.zones.follow(store.desired, changed_zones(store.desired.whole()))
     return store, dns

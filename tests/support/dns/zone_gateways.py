@@ -7,6 +7,7 @@ from typing import Any
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.catalog import Version, Zones
+from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.desired import Desired, StateDifference
 from smartgw.state.interface import Conflict
@@ -73,7 +74,7 @@ class ZoneGateway(OneGateway):
 
     def _on_change(self, desired: Desired, difference: StateDifference) -> None:
         super()._on_change(desired, difference)
-        self.zones.follow(desired, difference.zones)
+        self.zones.follow(desired, changed_zones(difference))
 
     def _count(self, catalog: Catalog) -> None:
         assert catalog is self.zones.catalog

@@ -1,10 +1,11 @@
 """A store in memory that watchers of domains follow."""
 
+from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, DomainProber
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.desired import StateDifference, Stored
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import Record, key_of
+from smartgw.state.kinds import Record, key_of, kind_of
 from tests.support.api.stores import MemoryStore
 
 
@@ -17,16 +18,13 @@ class FollowedStore(MemoryStore):
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
         if isinstance(record, DomainClaim) and record.served:
-            holder = self.desired.holder(record.domain)
+            holder = name_holder(self.desired, record.domain)
             if holder not in (None, record.app_id):
                 raise NameTaken(record.domain, holder)
         stored = await super().write(record, expect)
         if isinstance(record, DomainClaim | DomainProber):
-            keys = frozenset((key_of(record),))
-            is_claim = isinstance(record, DomainClaim)
-            difference = (
-                StateDifference(domains=keys) if is_claim else StateDifference(probers=keys)
-            )
+            key = key_of(record)
+            difference = StateDifference({kind_of(key): frozenset((key,))})
             for watcher in self.watchers:
                 watcher.follow(self.desired, difference)
         return stored

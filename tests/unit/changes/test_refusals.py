@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.control.sync.nacks import TRIAL_SECONDS, NackReason, Refusals
+from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, get_rules, name_holder
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.routing.access_policy import AppTerms
@@ -56,7 +57,7 @@ def test_a_change_is_in_force_as_a_whole_or_not_at_all(bursts: list[list[dict[st
                 rules(app, generation, lacking=bad) for app, bad in change.items()
             ]
         difference = arrive(refusals, *[*history.values()][-len(burst) :])
-        table |= {app: refusals.in_force.rules(app) for app in difference.apps}
+        table |= {app: get_rules(refusals.in_force, app) for app in changed_apps(difference)}
         refused = {number for one in refusals.refused for number in one.generations}
         taken = [one for number, some in history.items() if number not in refused for one in some]
         expected = {one.app_id: one.content for one in taken if isinstance(one, RulesHead)}
@@ -75,8 +76,8 @@ def test_facts_are_not_held_back() -> None:
         refusals, [App("a", limit=2), App("b", limit=2, terms=closed), rules("a", 1, lacking=True)]
     )
     arrive(refusals, [App("a", limit=2, state=AppState.SUSPENDED)])
-    assert refusals.in_force.app("a") == App("a", limit=1, state=AppState.SUSPENDED)
-    assert refusals.in_force.app("b") == App("b", terms=closed)
+    assert get_app(refusals.in_force, "a") == App("a", limit=1, state=AppState.SUSPENDED)
+    assert get_app(refusals.in_force, "b") == App("b", terms=closed)
     assert [one.generations for one in refusals.refused] == [(4,)]
 
 
@@ -93,10 +94,10 @@ def test_a_refused_change_opens_no_app(shut: App) -> None:
     refusals = started(set())
     arrive(refusals, [shut])
     arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
-    assert refusals.in_force.app("a") == shut
+    assert get_app(refusals.in_force, "a") == shut
     arrive(refusals, [shut])
     arrive(refusals, [App("a")])
-    assert refusals.in_force.app("a") == App("a")
+    assert get_app(refusals.in_force, "a") == App("a")
 
 
 def test_no_app_is_held_for_another_tenant() -> None:
@@ -104,10 +105,10 @@ def test_no_app_is_held_for_another_tenant() -> None:
     refusals, closed = started(set()), AppTerms(anyone=False, keys=True)
     arrive(refusals, [App("a", tenant="acme"), rules("a", 1)])
     arrive(refusals, [App("b", tenant="acme", terms=closed), rules("a", 2, lacking=True)])
-    assert refusals.in_force.tenant_of("b") == "acme"
+    assert app_tenant(refusals.in_force, "b") == "acme"
     arrive(refusals, [App("a", tenant="beta")])
-    assert refusals.in_force.tenant_of("a") == "beta"
-    assert refusals.in_force.rules("a") == refusals.wanted.rules("a")
+    assert app_tenant(refusals.in_force, "a") == "beta"
+    assert get_rules(refusals.in_force, "a") == get_rules(refusals.wanted, "a")
 
 
 @pytest.mark.parametrize(
@@ -120,14 +121,17 @@ def test_what_builds_on_a_refused_change_waits_with_it(later: Record) -> None:
     arrive(refusals, [App("a"), App("new"), rules("a", 1, lacking=True)])
     arrive(refusals, [later])
     assert [one.generations for one in refusals.refused] == [(5, 6)]
-    assert (refusals.in_force.holder("freed"), refusals.in_force.rules("other")) == ("a", None)
+    assert (name_holder(refusals.in_force, "freed"), get_rules(refusals.in_force, "other")) == (
+        "a",
+        None,
+    )
 
 
 def test_a_new_gateway_drops_no_guard() -> None:
     """16.4, 14.3: without former rules, those that it cannot run stay, and it says so."""
     refusals = Refusals(lambda _: False)
     arrive(refusals, [App("a"), rules("a", 1, lacking=True)])
-    assert refusals.in_force.rules("a") == refusals.wanted.rules("a")
+    assert get_rules(refusals.in_force, "a") == get_rules(refusals.wanted, "a")
     assert [one.reason for one in refusals.refused] == [NackReason.MISSING_PLUGIN]
 
 
@@ -141,4 +145,4 @@ def test_deaths_count_against_the_change_before_the_first() -> None:
     refusals.died(1.0)
     refusals.pass_time(1.0 + TRIAL_SECONDS)
     refusals.died(2.0 + TRIAL_SECONDS)
-    assert [refusals.in_force.rules(app) is None for app in "abc"] == [True, False, False]
+    assert [get_rules(refusals.in_force, app) is None for app in "abc"] == [True, False, False]

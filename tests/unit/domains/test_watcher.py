@@ -17,7 +17,7 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
 )
-from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key
+from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key, get_claim
 from smartgw.features.domains.service import AT_ONCE, MAX_REQUESTED, DomainWatcher
 from smartgw.state.desired import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
@@ -81,7 +81,7 @@ class World:
 
     def at(self, app_id: str = "shop") -> DomainClaim:
         """The claim of an app."""
-        claim = self.store.desired.claim(DOMAIN, app_id)
+        claim = get_claim(self.store.desired, DOMAIN, app_id)
         assert claim is not None
         return claim
 
@@ -208,7 +208,7 @@ async def test_the_claims_of_a_deleted_app_end() -> None:
     assert world.at().token == ""
     world.now += 31 * DAY
     await world.watchers["eu"].look(world.at())
-    assert world.store.desired.claim(DOMAIN, "shop") is None
+    assert get_claim(world.store.desired, DOMAIN, "shop") is None
     await world.stop()
 
 

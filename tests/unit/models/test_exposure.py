@@ -7,6 +7,7 @@ import pytest
 from smartgw.base.telemetry.labels import TokenKind
 from smartgw.features.apps.catalog_bypass import find_bypasses
 from smartgw.features.apps.exposure import keep_internal
+from smartgw.features.apps.queries import changed_apps, get_app, is_internal_app, routing_update
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.remote.scope import Portion
 from smartgw.routing.access_policy import read_terms
@@ -30,7 +31,11 @@ def state(*apps: App) -> Desired:
 
 def test_a_catalog_closes_neither_itself_nor_another_catalog() -> None:
     desired = state(app("one", "one", "two"), app("two", "gpu"))
-    assert [desired.is_internal(name) for name in ("one", "two", "gpu")] == [False, False, True]
+    assert [is_internal_app(desired, name) for name in ("one", "two", "gpu")] == [
+        False,
+        False,
+        True,
+    ]
 
 
 def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
@@ -43,8 +48,8 @@ def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
 def test_a_deployment_does_not_register_an_app() -> None:
     """3.3: where only registered apps are served, naming one in a catalog is not enough."""
     desired = state(app("one", "gpu"))
-    assert "gpu" in desired.whole().apps
-    update = desired.update("gpu")
+    assert "gpu" in changed_apps(desired.whole())
+    update = routing_update(desired, "gpu")
     assert isinstance(update, AppUpdate)
     table = RoutingTable(("apps.example",), (), announced=False)
     table.declare(("gpu",), complete=True)
@@ -66,9 +71,9 @@ def test_an_unreadable_catalog_still_closes_its_apps() -> None:
     draft = Draft(Desired())
     draft.take(KeyValueEntry(app_key("one"), newer, revision=1, time=0.0))
     desired, difference = draft.done(1, "bucket")
-    assert desired.app("one") is None
-    assert desired.is_internal("gpu")
-    assert "gpu" in difference.apps
+    assert get_app(desired, "one") is None
+    assert is_internal_app(desired, "gpu")
+    assert "gpu" in changed_apps(difference)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +86,7 @@ async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
     """A peer that has not heard of the catalog yet may still forward other requests."""
     gateway = InProcessProxy()
     gateway.put_app("gpu")
-    update = state(app("one", "gpu"), app("gpu")).update("gpu")
+    update = routing_update(state(app("one", "gpu"), app("gpu")), "gpu")
     assert isinstance(update, AppUpdate)
     gateway.put_update(update)
     exchange = gateway.exchange("gpu")

@@ -1,11 +1,13 @@
 """What control process and workers say to each other."""
 
+from functools import partial
 from typing import TypeVar, cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.queries import routing_update
 from smartgw.features.apps.records import register
 from smartgw.proxy.worker.messages import Frames, Publication, encode
 from smartgw.proxy.worker.topics import APPS, HOSTS, PART_BYTES, partition
@@ -137,10 +139,10 @@ def test_registered_apps_come_in_parts() -> None:
         draft.take(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
     desired, _ = draft.done(len(apps), "b")
     ids = [*(app.app_id for app in apps), "gone"]
-    parts = [passed(part) for part in APPS.split(ids, desired.update)]
+    parts = [passed(part) for part in APPS.split(ids, partial(routing_update, desired))]
     assert len(parts) > 3
     assert all(len(encode(Publication(APPS.name, part))) < 2 * PART_BYTES for part in parts)
     told = [app for part in parts for app in partition(part)[0]]
-    assert told == [desired.update(app.app_id) for app in apps]
+    assert told == [routing_update(desired, app.app_id) for app in apps]
     assert isinstance(told[0], AppUpdate)
     assert [gone for part in parts for gone in partition(part)[1]] == ["gone"]

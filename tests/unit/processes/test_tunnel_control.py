@@ -16,6 +16,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.known_hosts import pool_settings
@@ -320,9 +321,9 @@ async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> Non
     for app_id in ("bank", "money", "shop"):
         assert isinstance(await join(gateway, app_id, app_id), AdmittedTunnel)
     desired = gateway.durable.desired
-    assert desired.app("bank") == theirs
-    assert desired.app("money") is None
-    assert desired.app("shop") == register(app_id="shop")
+    assert get_app(desired, "bank") == theirs
+    assert get_app(desired, "money") is None
+    assert get_app(desired, "shop") == register(app_id="shop")
     assert app_url("shop", desired, gateway.settings) == "http://shop.a.test:8080/"
     assert app_url("money", desired, gateway.settings) == ""
     await gateway.tunnels.stop()
@@ -348,8 +349,8 @@ async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_pa
     assert isinstance(await join(gateway, "h1", "blog"), AdmittedTunnel)
     gateway.settings = gateway.settings.model_copy(update={"apps": "registered"})
     assert isinstance(await join(gateway, "h2", "shop"), AdmittedTunnel)
-    assert gateway.durable.desired.app("blog") is None
-    assert gateway.durable.desired.app("shop") is None
+    assert get_app(gateway.durable.desired, "blog") is None
+    assert get_app(gateway.durable.desired, "shop") is None
     await gateway.tunnels.stop()
 
 

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.queries import app_names, changed_apps, get_app, name_holder
 from smartgw.features.apps.records import App, app_key, register
-from smartgw.features.hosts.records import enrolment_key
+from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key
 from smartgw.state.desired import Desired, Draft, FullSync, KeyValueEntry, Skipped, StateDifference
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrolment import Enrolment
@@ -55,7 +56,7 @@ def names_of(desired: Desired) -> dict[str, str]:
     """Who has which name, as routes are made of it."""
     found: dict[str, str] = {}
     for app in desired.all_of(App):
-        label, hostnames = desired.names(app)
+        label, hostnames = app_names(desired, app)
         for name in ([] if label is None else [label]) + list(hostnames):
             assert name not in found, "one label, one app"
             found[name] = app.app_id
@@ -105,10 +106,9 @@ def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> Non
             or {n for n, a in names_of(before).items() if a == app_id}
             != {n for n, a in names_of(one_by_one).items() if a == app_id}
         }
-        assert changed <= difference.apps
-        assert (
-            set(before.all_of(Enrolment)) == set(one_by_one.all_of(Enrolment))
-            or difference.enrolments
+        assert changed <= changed_apps(difference)
+        assert set(before.all_of(Enrolment)) == set(one_by_one.all_of(Enrolment)) or (
+            difference.of(ENROLMENTS) or difference.of(TOKENS)
         )
     assert same(at_once, from_the_end)
     assert same(at_once, one_by_one)
@@ -127,7 +127,7 @@ def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry])
         for name in app.claims:
             claims.setdefault(name, []).append((stored.revision, app.app_id))
     assert names_of(desired) == {name: min(some)[1] for name, some in claims.items()}
-    assert {n: desired.holder(n) for n in claims} == names_of(desired)
+    assert {n: name_holder(desired, n) for n in claims} == names_of(desired)
     assert desired.contested == sum(len(some) > 1 for some in claims.values())
 
 
@@ -169,7 +169,7 @@ def test_another_bucket_takes_the_place_of_the_one_before(
     assert same(new, truth)
     assert new.bucket == "other"
     differing = {a for a in APPS if old.stored(app_key(a)) != new.stored(app_key(a))}
-    assert differing <= difference.apps
+    assert differing <= changed_apps(difference)
 
 
 def test_reading_the_same_again_changes_nothing() -> None:
@@ -198,10 +198,10 @@ def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
     first = register(app_id="a", hostnames=["one.example"])
     second = register(app_id="b", hostnames=["one.example", "two.example"])
     desired, difference = taken(Desired(), [entry(first, 1), entry(second, 2)])
-    assert desired.names(second) == ("b", ("two.example",))
+    assert app_names(desired, second) == ("b", ("two.example",))
     desired, difference = taken(desired, [entry(register(app_id="a"), 3)])
-    assert difference.apps == {"a", "b"}
-    assert desired.names(second) == ("b", ("one.example", "two.example"))
+    assert changed_apps(difference) == {"a", "b"}
+    assert app_names(desired, second) == ("b", ("one.example", "two.example"))
     assert desired.contested == 0
 
 
@@ -212,4 +212,4 @@ def test_what_is_stored_is_found() -> None:
     found = desired.stored(enrolment_key("eu-1", "h"))
     assert found is not None
     assert found.record == enrolment
-    assert desired.app("aa") == register(app_id="aa")
+    assert get_app(desired, "aa") == register(app_id="aa")

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import register
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
@@ -23,7 +24,7 @@ def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
             await cache.in_force(1, 60.0)
         else:
             cache.take(entry, swept=False)
-            while cache.desired.app("shop") is None:  # noqa: ASYNC110 - it has no event
+            while get_app(cache.desired, "shop") is None:  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(GATHER / 10)
         return clock.now - began
 

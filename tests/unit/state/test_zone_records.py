@@ -11,11 +11,12 @@ from smartgw.features.dns.records import (
     MOST_CONTENT,
     ZoneHead,
     ZonePart,
+    changed_zones,
     head_key,
     origin_of_key,
     part_name,
 )
-from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
+from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.kinds import MAX_BYTES, VERSION, Unreadable, decode, encode, key_of
 from smartgw_dns.zones.zone_storage import MOST_PLACES
 from tests.support.dns.zones import wire
@@ -111,13 +112,14 @@ def test_what_is_written_of_a_zone_is_told_as_a_change_of_it() -> None:
     draft = Draft(Desired())
     draft.take(KeyValueEntry(key_of(part), encode(part), 1, 1.0))
     desired, difference = draft.done(1, "b")
-    assert difference == StateDifference(zones=frozenset((ORIGIN,)))
+    assert difference.changed.keys() == {"zoneparts", "origins"}
+    assert changed_zones(difference) == {ORIGIN}
     draft = Draft(desired)
     draft.take(KeyValueEntry(key_of(head), encode(head), 2, 1.0))
     desired, difference = draft.done(2, "b")
     assert bool(difference)
     assert list(desired.all_of(ZoneHead)) == [head]
-    assert desired.whole().zones == {ORIGIN}
+    assert changed_zones(desired.whole()) == {ORIGIN}
 
 
 @pytest.mark.parametrize("origin", [ORIGIN, b"\x00", wire("a\\.b.example."), wire("EXAMPLE.")])
@@ -127,10 +129,10 @@ def test_a_zone_that_cannot_be_read_is_told_by_its_key(origin: bytes) -> None:
     draft = Draft(Desired())
     draft.take(KeyValueEntry(head_key(origin), b"{}", 1, 1.0))
     desired, difference = draft.done(1, "b")
-    assert difference.zones == desired.whole().zones == {origin}
+    assert changed_zones(difference) == changed_zones(desired.whole()) == {origin}
     draft = Draft(desired)
     draft.take(KeyValueEntry(head_key(origin), None, 2, 1.0))
-    assert draft.done(2, "b")[1].zones == {origin}
+    assert changed_zones(draft.done(2, "b")[1]) == {origin}
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from ipaddress import ip_network
 
 import pytest
 
+from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
 from smartgw.features.tenants.records import Tenant, read_networks
@@ -68,7 +69,7 @@ def test_changing_networks_updates_only_the_apps_of_that_tenant() -> None:
     tenant = Tenant("acme", networks=("10.0.0.0/8",))
     assert decode(tenant.key, encode(tenant)) == tenant
     after, difference = before.after({tenant.key: tenant})
-    assert difference.apps == after.after({tenant.key: None})[1].apps == {"shop"}
-    updates = [after.update(app) for app in ("shop", "bank", "own")]
+    assert changed_apps(difference) == changed_apps(after.after({tenant.key: None})[1]) == {"shop"}
+    updates = [routing_update(after, app) for app in ("shop", "bank", "own")]
     networks = [one.policy.networks for one in updates if isinstance(one, AppUpdate)]
     assert networks == [(ip_network("10.0.0.0/8"),), (), None]

@@ -22,8 +22,8 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim, domain_key
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tenants.api.self_service import SelfService
+from smartgw.features.tenants.checks import note_tenants
 from smartgw.features.tenants.entitlements import Entitlements
-from smartgw.features.tenants.ownership import note_tenants, tenants_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
@@ -372,11 +372,11 @@ async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
 
 def test_who_owns_a_record() -> None:
     desired = state(app())
-    assert tenants_of(desired, App("plain")) == ("default",)
-    assert tenants_of(desired, ApiKey("0" * 12, "", (), tenant="acme")) == ("acme",)
-    assert tenants_of(desired, RulesHead("shop", b"{}")) == ("acme",)
-    assert tenants_of(desired, RulesHead(PLATFORM, b"{}")) == ()
-    assert tenants_of(desired, Secret(None, "token", "sealed")) == ()
+    assert desired.tenants_of(App("plain")) == ("default",)
+    assert desired.tenants_of(ApiKey("0" * 12, "", (), tenant="acme")) == ("acme",)
+    assert desired.tenants_of(RulesHead("shop", b"{}")) == ("acme",)
+    assert desired.tenants_of(RulesHead(PLATFORM, b"{}")) == ()
+    assert desired.tenants_of(Secret(None, "token", "sealed")) == ()
 
 
 @pytest.mark.parametrize(

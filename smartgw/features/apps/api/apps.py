@@ -20,8 +20,9 @@ from smartgw.control.api.resources import Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named
 from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
+from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import APPS, App, app_key, register
-from smartgw.features.apps.rule_records import rules_key, rules_part_key
+from smartgw.features.apps.rule_records import RULE_PARTS, rules_key, rules_part_key
 from smartgw.features.hosts.api.models import (
     EnrolmentResource,
     Enrolments,
@@ -278,7 +279,7 @@ class Control:
     def _app_json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
         app = stored.record
         assert isinstance(app, App)
-        label, hostnames = desired.names(app)
+        label, hostnames = app_names(desired, app)
         below = () if label is None else (f"{label}.{base}" for base in self._base_domains())
         return {
             "app_id": app.app_id,
@@ -294,7 +295,7 @@ class Control:
             "plain_http": app.plain_http,
             "tenant": app.tenant,
             **write_terms(app.terms),
-            "internal": desired.is_internal(app.app_id),
+            "internal": is_internal_app(desired, app.app_id),
             "served": [*below, *hostnames],
             "etag": etag_of(stored),
             "updated_at": updated_at(stored),
@@ -418,7 +419,7 @@ def enrolment_of(cluster: str, host_id: str, wanted: EnrolmentWrite) -> Enrolmen
 def _without_rules(app_id: str, desired: Desired) -> StateChange:
     """Delete the rules of an app. Deleted before the app, they would leave it without guards."""
     prefix = rules_part_key(app_id, "")
-    parts = (key for key in desired.listed if key.startswith(prefix))
+    parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
     return desired.differing(dict.fromkeys((*parts, rules_key(app_id))))
 
 

@@ -22,8 +22,10 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.api import HOSTS_AT_ONCE
 from smartgw.features.apps.api.models import PolicyResource
+from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.explain import Question
+from smartgw.features.apps.queries import get_app
 
 
 class ExplainOf(Model):
@@ -270,7 +272,7 @@ class Explain:
         if app_id is not None:
             owner = self._gateway.view.owner(app_id)
             if durable is not None and durable.age is not None:
-                registered = durable.desired.app(app_id) is not None
+                registered = get_app(durable.desired, app_id) is not None
         return Reply(
             {
                 "gateway": self._gateway.settings.gateway,

@@ -28,8 +28,10 @@ from smartgw.control.api.resources import Records, not_stored, unavailable, upda
 from smartgw.control.api.responses import ApiError, BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantExecutor
 from smartgw.features.apps.describe import match_text, target_text, upstream_text
+from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.rule_records import (
     PLATFORM,
+    RULE_PARTS,
     RULES,
     RulesHead,
     RulesPart,
@@ -231,12 +233,12 @@ class RulesApi:
         durable = self._durable()
         if reply.status != 200 or durable is None:
             return reply
-        document = durable.desired.rules(app_id)
+        document = get_rules(durable.desired, app_id)
         return replace(reply, body=json.loads(document or b"{}"))
 
     async def _routes(self, call: Call) -> Reply:
         app_id, durable = _app_id(call), self._durable()
-        document = None if durable is None else durable.desired.rules(app_id)
+        document = None if durable is None else get_rules(durable.desired, app_id)
         asked: RoutesPart = call.query
         try:
             shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
@@ -354,14 +356,14 @@ def _as_json(text: str) -> bytes:
 
 def _check_apps(desired: Desired, app_id: str, rules: Rules) -> None:
     """Refuse rules of an app that is not registered, and upstreams of another tenant's apps."""
-    app = desired.app(app_id)
+    app = get_app(desired, app_id)
     if app is None:
         message = f"no app {app_id} is registered; register it first"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:
         if isinstance(upstream, OtherApp):
-            other = desired.app(upstream.app_id)
+            other = get_app(desired, upstream.app_id)
             if other is None or other.tenant != app.tenant:
                 message = f"no app {upstream.app_id} of the same tenant is registered"
                 faults.append(RulesFault(f"/upstreams/{name}/app", message))
@@ -434,7 +436,7 @@ async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> 
     needed = _parts(desired, app_id)
     needless = [
         key
-        for key in desired.listed
+        for key in desired.listed(RULE_PARTS)
         if key.startswith(prefix)
         and (stored := desired.stored(key)) is not None
         and (name := key.removeprefix(prefix)) not in needed

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.features.apps.queries import get_app
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
 from smartgw.state.desired import Desired
@@ -60,7 +61,7 @@ class CertificateInventory:
 
     def tenant(self, site: Site | None) -> str:
         """Return the tenant that an order is charged to, or `PLATFORM`."""
-        app = None if site is None or site.app_id is None else self.desired().app(site.app_id)
+        app = None if site is None or site.app_id is None else get_app(self.desired(), site.app_id)
         return PLATFORM if app is None or app.belongs_to == DEFAULT_TENANT else app.belongs_to
 
     def read(self, key: str) -> StoredCertificate | None:

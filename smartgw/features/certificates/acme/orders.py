@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.base.hostnames import WILDCARD
 from smartgw.base.settings.load import Settings
 from smartgw.base.vault import Vault
 from smartgw.features.certificates.acme.attempt import Orderer
@@ -21,7 +22,6 @@ from smartgw.features.certificates.data.cache import SleepingCertificates
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import Site, is_retired
-from smartgw.features.domains.names import WILDCARD
 from smartgw.state.interface import Conflict
 from smartgw_certs.admission import Obstacle, Used, Wanted, Way, unwanted
 from smartgw_certs.checks import read

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from smartgw.base.settings.load import Settings
+from smartgw.features.apps.queries import changed_apps
 from smartgw.features.certificates.acme.backlog import Backlog
 from smartgw.features.certificates.acme.dns_challenge import SPREAD
 from smartgw.features.certificates.acme.inventory import (
@@ -31,6 +32,8 @@ from smartgw.features.certificates.data.records import (
 from smartgw.features.certificates.overview import Overview
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.certificates.sites import own_sites
+from smartgw.features.dns.records import changed_zones
+from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import LookTurns
 from smartgw.state.desired import StateDifference
 from smartgw.state.interface import Conflict, StateUnavailable
@@ -113,9 +116,9 @@ class OrderScheduler:
 
     def follow(self, difference: StateDifference) -> None:
         """Apply a change of the shared state."""
-        self._backlog.add(self._follow_domain, difference.domains)
-        self._backlog.add(self._follow_app, difference.apps)
-        if difference.zones:
+        self._backlog.add(self._follow_domain, difference.of(DOMAINS))
+        self._backlog.add(self._follow_app, changed_apps(difference))
+        if changed_zones(difference):
             # A new zone may be able to answer a DNS challenge.
             self._runner.zone_changes += 1
             for name, obstacle in [*self._inventory.obstacles.items()]:

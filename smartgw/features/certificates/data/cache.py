@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.record_file import RecordFile
 from smartgw.base.vault import Locked, Vault
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.features.domains.names import WILDCARD
 from smartgw_certs.checks import CertificateRefused, read
 from smartgw_certs.choice import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

@@ -26,6 +26,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import named
 from smartgw.control.sync.models import AppliedChange, ChangeWrite, RollbackWrite
 from smartgw.features.apps.api.rules import advice_for, read_body
+from smartgw.features.apps.queries import is_closed_app
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import rules_key
 from smartgw.features.changes.api.deletions import Deletions
@@ -468,7 +469,7 @@ def _opened(committed: Committed) -> Iterator[str]:
         before = committed.before.record(key)
         if not isinstance(before, App) or not isinstance(app, App):
             continue
-        if committed.before.is_closed(app.app_id) and not after().is_closed(app.app_id):
+        if is_closed_app(committed.before, app.app_id) and not is_closed_app(after(), app.app_id):
             yield f"{name_of(key)}: this opens the app to everybody; see callers and exposure"
 
 

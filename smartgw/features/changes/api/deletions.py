@@ -7,6 +7,7 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
+from smartgw.features.apps.queries import get_app, is_catalog_only
 from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.managers import is_live
 from smartgw.features.changes.references import References
@@ -41,7 +42,7 @@ class Deletions:
             _refuse(self._references.to(desired.after(change)[0], app_ids))
             for app_id in app_ids:
                 self._check_closed(desired, app_id)
-                if desired.is_catalog_only(app_id) and self._is_announced(app_id):
+                if is_catalog_only(desired, app_id) and self._is_announced(app_id):
                     message = (
                         f'Deleting app "{app_id}" with its last deployment would make its hosts '
                         "public. Stop the hosts first, or retire the app instead."
@@ -76,7 +77,7 @@ class Deletions:
             check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
 
     def _check_closed(self, desired: Desired, app_id: str) -> None:
-        app = desired.app(app_id)
+        app = get_app(desired, app_id)
         closed = self._may_guard(desired, app_id) if app is None else (app.terms or OPEN).closed
         if closed and self._gateway.settings.apps == "announced":
             message = (

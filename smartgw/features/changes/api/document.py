@@ -15,16 +15,17 @@ from typing import Any, Final
 
 from pydantic import Field
 
-from smartgw.base.hostnames import is_hostname
+from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, Fault
-from smartgw.control.sync.facts import with_facts, with_later_facts
 from smartgw.control.sync.models import ChangeWrite
 from smartgw.features.apps.api.apps import app_of, enrolment_of
 from smartgw.features.apps.api.models import AppWrite
 from smartgw.features.apps.api.rules import canonical
+from smartgw.features.apps.facts import with_facts, with_later_facts
+from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import (
     PLATFORM,
@@ -41,9 +42,9 @@ from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import ID_BYTES, head_key, origin_of_key, part_name
 from smartgw.features.domains.api import moved_claims, released_claim, requested_claim
 from smartgw.features.domains.models import DomainWrite
-from smartgw.features.domains.names import WILDCARD, canonical_domain
+from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
-from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key
+from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
 from smartgw.features.hosts.api.models import EnrolmentWrite
 from smartgw.features.hosts.records import enrolment_key
 from smartgw.features.tenants.api.tenants import TenantWrite, tenant_of
@@ -139,7 +140,7 @@ class ChangeDocument:
             elif (app_id := ruled_app(key)) is None:
                 assert not isinstance(content, bytes)
                 change[key] = self._with_present_facts(key, content, desired.record(key))
-            elif content != desired.rules(app_id):
+            elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
         return change
@@ -152,7 +153,7 @@ class ChangeDocument:
             return {key: None if before is None else released_claim(before)}
         domain = wanted.domain
         source = self.sources.get(key)
-        if source is not None and desired.holder(domain) == source != wanted.app_id:
+        if source is not None and name_holder(desired, domain) == source != wanted.app_id:
             claim, gone = moved_claims(desired, domain, source, wanted.app_id, self.wanted)
             return {key_of(gone): gone, key: claim}
         # A proven claim is not activated here. Its next check decides whether the domain is free.
@@ -180,12 +181,12 @@ class ChangeDocument:
         """Yield a fault for each app that rules or domains need and that would not be there."""
 
         def app(app_id: str) -> App | None:
-            found = self.wanted.get(app_key(app_id), desired.app(app_id))
+            found = self.wanted.get(app_key(app_id), get_app(desired, app_id))
             return found if isinstance(found, App) else None
 
         for key, content in self.wanted.items():
             if isinstance(content, DomainClaim) and app_key(content.app_id) not in self.invalid:
-                claim = desired.claim(content.domain, content.app_id)
+                claim = get_claim(desired, content.domain, content.app_id)
                 if (own := app(content.app_id)) is None:
                     yield (
                         pointer_to(key),
@@ -373,5 +374,5 @@ def pointer_to(key: str) -> str:
 def content_in(desired: Desired, key: str) -> Content:
     """Return the present content under a key."""
     app_id = ruled_app(key)
-    content = desired.record(key) if app_id is None else desired.rules(app_id)
+    content = desired.record(key) if app_id is None else get_rules(desired, app_id)
     return content if is_live(content) else None

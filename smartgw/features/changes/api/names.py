@@ -6,6 +6,7 @@ from smartgw.base.rights import Right
 from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, unknown
 from smartgw.control.sync.models import ChangeWrite
+from smartgw.features.apps.queries import app_tenant
 from smartgw.features.apps.records import app_key
 from smartgw.state.desired import Desired
 from smartgw.state.interface import MAX_CHANGE, DurableState, StateUnavailable
@@ -39,6 +40,6 @@ def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
         except ValueError:
             continue  # reported as an invalid name, without parsing the record
         is_new = app_id in body.apps and key not in desired.records
-        if not is_new and not call.sees(desired.tenant_of(app_id)):
+        if not is_new and not call.sees(app_tenant(desired, app_id)):
             return app_id
     return None

@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from smartgw.base.rights import Right
 from smartgw.control.api.operations import Call
 from smartgw.control.api.rights import need, tenant_named, unknown
+from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.features.apps.rule_records import ruled_app
 from smartgw.features.changes.api.document import ChangeDocument
@@ -35,12 +37,12 @@ def authorise(call: Call, document: ChangeDocument, desired: Desired, *, dry_run
     document.sources = {
         key: app_id
         for key, app_id in document.sources.items()
-        if call.sees(desired.tenant_of(app_id))
+        if call.sees(app_tenant(desired, app_id))
     }
     for key, content in [*document.wanted.items()]:
         if not (app_id := _app_of(key)):
             call.allow(None)
-        elif not call.sees(desired.tenant_of(app_id)):
+        elif not call.sees(app_tenant(desired, app_id)):
             own = app_key(app_id)
             is_new = own not in desired.records and (own in apps or own in document.invalid)
             if content is None and not is_new:
@@ -68,14 +70,14 @@ async def sees_past(
         if not app_id or (app := await past_app(durable, app_id, generation)) is None:
             return False
         apps.append(app)
-    apps += filter(None, map(durable.desired.app, app_ids))
+    apps += filter(None, map(partial(get_app, durable.desired), app_ids))
     return all(call.sees(app.belongs_to) for app in apps)
 
 
 def sees_record(call: Call, desired: Desired, key: str) -> bool:
     """Return whether a record is one that the caller's token covers."""
     app_id = _app_of(key)
-    return call.sees(desired.tenant_of(app_id) if app_id else None)
+    return call.sees(app_tenant(desired, app_id) if app_id else None)
 
 
 def _app_of(key: str) -> str:

@@ -23,7 +23,6 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Call, Reply
 from smartgw.control.api.resources import (
     etag_of,
-    is_newer,
     newer_version,
     no_state,
     not_stored,
@@ -35,7 +34,7 @@ from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import Skipped, Stored
+from smartgw.state.desired import Skipped, Stored, is_newer
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dnssec.delegations import check_children, check_delegation, own_parent
 from smartgw_dns.dnssec.signed_zone import SignedZone, check_signable

@@ -17,6 +17,7 @@ from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.health.api import HOSTS_AT_ONCE
+from smartgw.features.apps.queries import is_closed_app
 from smartgw.features.hosts.api.models import HostBriefs, HostFull, HostFulls
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.tunnels.dialled import TunnelledHosts
@@ -205,4 +206,4 @@ def host_json(
 
 def _closed(apps: Sequence[str], desired: Desired) -> list[str]:
     """Return the apps that are not for everybody, but for whoever reaches the host's port."""
-    return [app_id for app_id in apps if desired.is_closed(app_id)]
+    return [app_id for app_id in apps if is_closed_app(desired, app_id)]

@@ -9,17 +9,23 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.control.sync.nacks import HasFile, missing_plugin
-from smartgw.features.apps.records import App, app_key, app_of_key
+from smartgw.features.apps.queries import (
+    app_tenant,
+    apps_named,
+    get_rules,
+    missing_plugin,
+    name_holder,
+)
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key
 from smartgw.features.apps.rule_records import RulesHead, rules_key
-from smartgw.features.changes.references import apps_named
+from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrolmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.state.desired import Desired, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
-from smartgw.state.kinds import subject_of
+from smartgw.state.kinds import HasFile, subject_of
 
 
 class SelfService:
@@ -46,7 +52,7 @@ class SelfService:
                 check_hostnames(desired, record, tenant, tenant.hostnames or 0)
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
-                if not by.rights.sees(after.tenant_of(record.app_id)):
+                if not by.rights.sees(app_tenant(after, record.app_id)):
                     raise UnknownApp(record.app_id)
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
@@ -64,7 +70,7 @@ class SelfService:
         )
         if all(entry in had for entry in has):
             return
-        tenant = _tenant(after, after.tenant_of(app_id) or DEFAULT_TENANT)
+        tenant = _tenant(after, app_tenant(after, app_id) or DEFAULT_TENANT)
         if "python" not in (tenant.plugins or ()):
             raise NotEntitled(tenant, "may not use the plugin python unless its record names it")
         if file := missing_plugin(after, app_id, self._has_file):
@@ -75,7 +81,7 @@ class SelfService:
 def _promised(desired: Desired) -> Iterator[str]:
     """Yield the apps that catalogs and enrollment tokens name. Their hosts may be yet to join."""
     yield from deployed_apps(desired)
-    for record in map(desired.record, desired.listed):
+    for record in map(desired.record, desired.listed(TOKENS)):
         if isinstance(record, EnrolmentToken):
             yield from record.apps
 
@@ -84,7 +90,7 @@ def _check_deletions(after: Desired, change: StateChange) -> None:
     """Rules or a catalogue that stay would apply to the next app with that id, whoever's it is."""
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
-        for key in (*map(rules_key, deleted), *filter(app_of_key, after.listed)):
+        for key in (*map(rules_key, deleted), *after.listed(APPS)):
             for app_id in deleted & apps_named(after, key):
                 raise ChangeRefused("in_use", f"app {app_id} is needed by {subject_of(key)}")
 
@@ -105,7 +111,7 @@ def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
 
 def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
     """Return each URL that has a `host_header`, with that value."""
-    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
     return {
         (url, upstream["host_header"])
         for upstream in upstreams.values()
@@ -115,7 +121,7 @@ def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
 
 
 def _plain_urls(desired: Desired, app_id: str) -> set[str]:
-    upstreams = json.loads(desired.rules(app_id) or b"{}").get("upstreams") or {}
+    upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
     urls = [url for one in upstreams.values() for url in one.get("urls") or ()]
     _, entries = rules_in(desired, app_id)
     urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
@@ -125,7 +131,7 @@ def _plain_urls(desired: Desired, app_id: str) -> set[str]:
 def _new_names(desired: Desired, app: App) -> set[str]:
     """Return the id and the label of an app, where it could take them from one without a record."""
     names = {app.app_id}
-    if app.label is not None and desired.holder(app.label) is None:
+    if app.label is not None and name_holder(desired, app.label) is None:
         names.add(app.label)
     return {name for name in names if app_key(name) not in desired.records}
 

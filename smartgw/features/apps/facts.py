@@ -6,19 +6,17 @@ Facts are in force at once: no earlier refusal and no rollout holds them back.
 from dataclasses import replace
 from typing import Final
 
-from smartgw.features.apps.records import APPS, App
-from smartgw.features.apps.rule_records import RULE_PARTS, RULES
+from smartgw.features.apps.records import App
 from smartgw.routing.access_policy import OPEN, AppTerms
 from smartgw.routing.policy import AppState
-from smartgw.state.kinds import Record, kind_of
+from smartgw.state.kinds import Record, kind_at
 
 _CALLERS: Final = ("anyone", "keys", "sessions", "issuers")
-_MAY_WAIT: Final = frozenset((APPS, RULES, RULE_PARTS))
 
 
 def is_fact(key: str) -> bool:
     """Return whether all of a record is a fact. Of an app, only a part is."""
-    return kind_of(key) not in _MAY_WAIT
+    return kind_at(key).staging is None
 
 
 def with_facts(old: Record | None, new: Record | None) -> Record | None:

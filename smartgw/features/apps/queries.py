@@ -1,0 +1,297 @@
+"""Looks up apps, their names and their rules in the shared state."""
+
+import json
+from collections.abc import Callable, Iterator, Set
+from dataclasses import replace
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from smartgw.base.hostnames import wildcard_of
+from smartgw.base.rights import DEFAULT_TENANT
+from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key, deployments_in, names_in
+from smartgw.features.apps.rule_records import (
+    PLATFORM,
+    RULES,
+    RulesHead,
+    RulesPart,
+    ruled_app,
+    rules_key,
+    rules_part_key,
+)
+from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
+from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
+from smartgw.state.desired import Desired, Entry, Index, Skipped, StateDifference, record_of
+from smartgw.state.kinds import HasFile, Record
+
+
+class TenantPolicy(NamedTuple):
+    """How the operator's settings for a tenant change the routing of its apps."""
+
+    suspended: bool = False
+    networks: tuple[str, ...] = ()
+
+
+ROUTING: Final = "routing"
+"""The group of a `StateDifference` with the IDs for which `routing_update` may have changed."""
+DEPLOYED: Final = Index[int]()
+"""For each app that serves a deployment, the number of catalogs that name it."""
+TENANT_POLICIES: Final = Index[TenantPolicy]()
+"""The policy of each tenant that does not have the default. The tenants feature maintains it."""
+_DEFAULT_POLICY: Final = TenantPolicy()
+_NO_APPS: Final[frozenset[str]] = frozenset()
+
+
+# ---- apps ----
+
+
+def get_app(desired: Desired, app_id: str) -> App | None:
+    """Return a registered app, or None."""
+    return desired.get(app_key(app_id), App)
+
+
+def app_tenant(desired: Desired, app_id: str) -> str | None:
+    """Return the tenant of an app, or None if it is not registered."""
+    app = get_app(desired, app_id)
+    return None if app is None else app.belongs_to
+
+
+def is_catalog_only(desired: Desired, app_id: str) -> bool:
+    """Return whether an app is closed because it serves a deployment (contract 13.14)."""
+    if app_id not in desired.index(DEPLOYED):
+        return False
+    app = get_app(desired, app_id)
+    return app is None or app.follows_catalogs
+
+
+def is_internal_app(desired: Desired, app_id: str) -> bool:
+    """Return whether an app is internal, by its own record or because of a catalog."""
+    app = get_app(desired, app_id)
+    declared = app is not None and app.terms is not None and app.terms.internal
+    return declared or is_catalog_only(desired, app_id)
+
+
+def is_closed_app(desired: Desired, app_id: str) -> bool:
+    """Return whether an app is internal or requires a credential."""
+    app = get_app(desired, app_id)
+    declared = app is not None and app.terms is not None and app.terms.closed
+    return declared or is_catalog_only(desired, app_id)
+
+
+def is_tenant_suspended(desired: Desired, tenant: str) -> bool:
+    """Return whether the operator has suspended a tenant (contract 16.16)."""
+    return (desired.index(TENANT_POLICIES).get(tenant) or _DEFAULT_POLICY).suspended
+
+
+def apps_named(desired: Desired, key: str) -> frozenset[str]:
+    """Return the apps that a record needs: its own, upstreams, and deployments of a catalog."""
+    return frozenset(filter(None, map(app_of_key, desired.references(key))))
+
+
+def deployments_of(record: Record | None) -> frozenset[str]:
+    """Return the other apps that a catalog sends calls to. It is empty for any other record."""
+    if not isinstance(record, App) or record.terms is None or record.terms.catalogue is None:
+        return _NO_APPS
+    models = record.terms.catalogue.models.values()
+    return frozenset(one.app_id for some in models for one in some) - {record.app_id}
+
+
+def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
+    """Return `deployments_of` a stored record. An unreadable catalog still closes its apps."""
+    if isinstance(entry, Skipped) and (app_id := app_of_key(key)) is not None:
+        return deployments_in(entry.value) - {app_id}
+    return deployments_of(record_of(entry))
+
+
+# ---- names ----
+
+
+def app_of_claim(key: str) -> str:
+    """Return the app of a record that claims names. It is the last part of the key, in hex."""
+    return bytes.fromhex(key.rpartition(".")[2]).decode()
+
+
+def name_holder(desired: Desired, name: str) -> str | None:
+    """Return the app that has a label, a hostname or a custom domain, or None."""
+    keys = desired.claimants(name)
+    return app_of_claim(keys[0]) if keys else None
+
+
+def serving_app(desired: Desired, hostname: str) -> str | None:
+    """Return the app that gets the requests for a hostname or custom domain, or None."""
+    keys = desired.claimants(hostname)
+    if not keys or ((app := desired.get(keys[0], App)) and _yields(desired, app, hostname)):
+        return name_holder(desired, wildcard_of(hostname))
+    return app_of_claim(keys[0])
+
+
+def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
+    """Return the label and the hostnames that belong to an app.
+
+    Names that others hold, or that another tenant's wildcard covers, are omitted.
+    """
+    label, holder = app.served_label, (app_key(app.app_id),)
+    if label is not None and desired.claimants(label)[:1] != holder:
+        label = None
+    held = (name for name in app.hostnames if desired.claimants(name)[:1] == holder)
+    return label, tuple(name for name in held if not _yields(desired, app, name))
+
+
+def apps_below(desired: Desired, is_changed: Callable[[str], bool]) -> Iterator[str]:
+    """Yield the apps with a hostname that may yield to a wildcard which `is_changed` selects."""
+    for app in filter(None, (desired.get(key, App) for key in desired.listed(APPS))):
+        if any(map(is_changed, map(wildcard_of, app.hostnames))):
+            yield app.app_id
+
+
+def _yields(desired: Desired, app: App, hostname: str) -> bool:
+    """Return whether a tenant's unproven hostname yields to another's proven wildcard."""
+    if app.belongs_to == DEFAULT_TENANT:
+        return False
+    holder = name_holder(desired, wildcard_of(hostname))
+    return holder is not None and app_tenant(desired, holder) != app.belongs_to
+
+
+# ---- rules ----
+
+
+def get_rules(desired: Desired, app_id: str) -> bytes | None:
+    """Return the rules of an app as JSON, or None without any.
+
+    They are empty if this version cannot read them. Requests may not pass then.
+    """
+    found = desired.records.get(rules_key(app_id))
+    if found is None:
+        return None
+    head = record_of(found)
+    if not isinstance(head, RulesHead):
+        return b""
+    parts = [desired.get(rules_part_key(app_id, name), RulesPart) for name in head.parts]
+    pieces = [part.content for part in parts if part is not None]
+    return head.content + b"".join(pieces) if len(pieces) == len(parts) else b""
+
+
+def secret_keys_of(desired: Desired, app_id: str) -> dict[str, str]:
+    """Return the keys of the secrets that the rules of an app name, by their names."""
+    names = secrets_in(get_rules(desired, app_id))
+    tenant = app_tenant(desired, app_id) if names else None
+    if tenant is None and app_id != PLATFORM:
+        return {}
+    return {name: secret_key(tenant, name) for name in names}
+
+
+def app_secrets(desired: Desired, app_id: str) -> tuple[Secret, ...]:
+    """Return the existing secrets that the rules of an app name."""
+    keys = secret_keys_of(desired, app_id).values()
+    return tuple(filter(None, (desired.get(key, Secret) for key in keys)))
+
+
+def apps_using(desired: Desired, secret_keys: Set[str]) -> Iterator[str]:
+    """Yield the apps whose rules name one of some secrets."""
+    for app_id in map(ruled_app, desired.listed(RULES)):
+        if app_id is not None and not secret_keys.isdisjoint(
+            secret_keys_of(desired, app_id).values()
+        ):
+            yield app_id
+
+
+def locked_secrets(
+    desired: Desired, can_decrypt: Callable[[str], bool]
+) -> Iterator[tuple[str, str]]:
+    """Yield the key of each secret that cannot be decrypted, with that of rules which name it."""
+    secrets = filter(None, (desired.get(key, Secret) for key in desired.listed(SECRETS)))
+    locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
+    for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
+        for key in sorted(locked.intersection(secret_keys_of(desired, app_id).values())):
+            yield key, rules_key(app_id)
+
+
+def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | None:
+    """Return a plugin in Python that the rules of an app name and this gateway lacks, or None."""
+    document = get_rules(desired, app_id)
+    if not document or b'"python"' not in document:
+        return None
+    try:
+        rules = json.loads(document)
+        lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
+        files = [entry["python"]["file"] for some in lists for entry in some if "python" in entry]
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return None  # such rules let no request pass
+    return next((str(file) for file in files if not has_file(str(file))), None)
+
+
+# ---- the routing table ----
+
+
+def changed_apps(difference: StateDifference) -> frozenset[str]:
+    """Return the IDs for which `routing_update` may have changed.
+
+    These are apps, domains (`table.domain_id`), and `PLATFORM` for the plugins of all apps.
+    """
+    return difference.of(ROUTING)
+
+
+def linked_apps(difference: StateDifference) -> list[frozenset[str]]:
+    """Return the groups of apps that were written atomically, and must take effect together."""
+    if not difference.written or 0 in difference.written:
+        apps = changed_apps(difference)
+        return [apps] if len(apps) > 1 else []
+    groups = (
+        frozenset(filter(None, (app_of_key(key) or ruled_app(key) for key in keys)))
+        for keys in difference.written.values()
+        if len(keys) > 1
+    )
+    return [group for group in groups if len(group) > 1]
+
+
+def routing_update(
+    desired: Desired, app_id: str
+) -> AppUpdate | DomainUpdate | PlatformUpdate | None:
+    """Return the routing table's entry for an app or a domain, or None if it is not registered."""
+    if app_id == PLATFORM:
+        return PlatformUpdate(get_rules(desired, PLATFORM), app_secrets(desired, PLATFORM))
+    if (domain := domain_of(app_id)) is not None:
+        keys = desired.claimants(domain)
+        is_custom = keys and desired.get(keys[0], App) is None
+        return DomainUpdate(domain, app_of_claim(keys[0])) if is_custom else None
+    app = get_app(desired, app_id)
+    if app is None:
+        return _closed_update(desired, app_id)
+    label, hostnames = app_names(desired, app)
+    rules = get_rules(desired, app_id)
+    policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.policy
+    granted = desired.index(TENANT_POLICIES).get(app.belongs_to) or _DEFAULT_POLICY
+    if granted.suspended:
+        policy = replace(policy, state=AppState.SUSPENDED)
+    if rules and app.belongs_to != DEFAULT_TENANT:
+        policy = replace(policy, networks=tuple(map(ip_network, granted.networks)))
+    return AppUpdate(
+        app_id,
+        label=None if label is None else label.encode(),
+        hostnames=tuple(name.encode() for name in hostnames),
+        policy=policy,
+        rules=rules,
+        tenant=app.tenant or "",
+        secrets=app_secrets(desired, app_id) if rules else (),
+    )
+
+
+def _closed_update(desired: Desired, app_id: str) -> AppUpdate | None:
+    """Return the update of an app that has no readable record, but must not be open to everyone.
+
+    An unreadable record may restrict who can call the app (contract 14.3), and a catalog closes
+    the apps that it deploys.
+    """
+    if isinstance(found := desired.records.get(app_key(app_id)), Skipped):
+        label, hostnames = names_in(app_id, found.value)
+        free = tuple(name.encode() for name in hostnames if name not in desired.claims)
+        served = label.encode() if label is not None and label not in desired.claims else None
+        return AppUpdate(app_id, served, free, UNREADABLE_POLICY)
+    if app_id not in desired.index(DEPLOYED):
+        return None
+    policy = _catalog_only_policy(App(app_id))
+    return AppUpdate(app_id, label=None, hostnames=(), policy=policy, implicit=True)
+
+
+def _catalog_only_policy(app: App) -> AppPolicy:
+    return replace(app.as_internal().policy, catalog_only=True)
