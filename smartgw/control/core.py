@@ -23,8 +23,8 @@ from smartgw.control.health.monitor import ProblemWatch
 from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.sync.applier import Acceptance
+from smartgw.control.workers.data_plane import create_data_plane
 from smartgw.control.workers.embedded_valkey import CounterStore
-from smartgw.control.workers.pool import create_data_plane
 from smartgw.control.workers.reload import Reloads
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints

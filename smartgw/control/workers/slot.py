@@ -50,8 +50,6 @@ class Restarts:
         count: number of workers of this slot that died.
     """
 
-    __slots__ = ("_delay", "count")
-
     def __init__(self) -> None:
         self.count = 0
         self._delay = 0.0
@@ -73,25 +71,17 @@ class Silence:
     (contract 1.7).
     """
 
-    __slots__ = ("_most", "_ticks")
-
     def __init__(self) -> None:
-        self.begin()
-
-    def begin(self) -> None:
-        """Restart the count for a new worker."""
-        self._ticks = 0
-        self._most = STARTING_TICKS
+        self._ticks_left = STARTING_TICKS
 
     def heard(self) -> None:
         """Restart the count after a message."""
-        self._ticks = 0
-        self._most = SILENT_TICKS
+        self._ticks_left = SILENT_TICKS
 
     def tick(self) -> bool:
         """Count a tick. Return whether the worker counts as stuck."""
-        self._ticks += 1
-        return self._ticks > self._most
+        self._ticks_left -= 1
+        return self._ticks_left < 0
 
 
 def _doing(pid: int | None) -> str:
@@ -282,7 +272,7 @@ class WorkerSlot:
         except BaseException:
             ours.close()
             raise
-        self._silence.begin()
+        self._silence = Silence()
         try:
             channel = Channel(self._receive, self._closed)
             await channel.connect(ours)
@@ -347,7 +337,7 @@ class WorkerSlot:
 
     def _set_report(self, report: Report) -> None:
         self.report = report
-        if self._next_report is not None and not self._next_report.done():
+        if self._next_report is not None:
             self._next_report.set_result(None)
         self._next_report = None
 

@@ -12,7 +12,7 @@ from smartgw.control.workers.handover import Taking
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi
-from smartgw.features.tunnels.data.topics import HANDOVER_BEGAN
+from smartgw.features.tunnels.data.extension import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace

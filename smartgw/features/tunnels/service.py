@@ -37,7 +37,7 @@ from smartgw.features.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
-from smartgw.features.tunnels.data.topics import ADMIT, ENDED, PLACES, ROUND_TRIPS
+from smartgw.features.tunnels.data.extension import ADMIT, ENDED, PLACES, ROUND_TRIPS
 from smartgw.features.tunnels.dialled import TunnelledHosts
 from smartgw.features.tunnels.joining import JoinRequest, JoinWriter, app_url
 from smartgw.features.tunnels.key_rotation import HostPins, PinState, pin_state

@@ -91,6 +91,7 @@ class ChangeQueue:
     Attributes:
         loaded: the first state has been published. Until then there are no requests to delay, so
             changes bypass the queue.
+        next_sequence: the sequence number that the next `submit` gives its change.
     """
 
     def __init__(
@@ -100,7 +101,7 @@ class ChangeQueue:
         self._target = target
         self._table = table
         self._vault = vault
-        self._next_sequence = 1
+        self.next_sequence = 1
         self._staged: dict[str, _Batch] = {}
         self._staged_by_id: dict[str, _Batch] = {}
         self._waiting = _DisjointBatches()
@@ -122,14 +123,9 @@ class ChangeQueue:
         """Whether all submitted changes are published."""
         return not self._unfinished
 
-    @property
-    def next_sequence(self) -> int:
-        """The sequence number that the next `submit` gives its change."""
-        return self._next_sequence
-
     def has_published(self, sequence: int) -> bool:
         """Return whether all changes up to a sequence number are published."""
-        submitted = sequence < self._next_sequence
+        submitted = sequence < self.next_sequence
         return submitted and all(batch.oldest > sequence for batch in self._unfinished)
 
     def stage(self, changes: Mapping[str, Update | None]) -> None:
@@ -141,18 +137,18 @@ class ChangeQueue:
             lane = self._lane(changed_id, update)
             batch = self._staged.get(lane)
             if batch is None:
-                batch = _Batch(oldest=self._next_sequence, newest=self._next_sequence, keys={lane})
+                batch = _Batch(oldest=self.next_sequence, newest=self.next_sequence, keys={lane})
                 self._staged[lane] = batch
             batch.updates[changed_id] = update
             batch.keys.update(self._keys(changed_id, update))
             self._staged_by_id[changed_id] = batch
             if isinstance(update, AppUpdate) and update.policy.state is AppState.SUSPENDED:
-                self._suspensions[changed_id] = self._next_sequence
+                self._suspensions[changed_id] = self.next_sequence
 
     def submit(self, linked: Iterable[Collection[str]]) -> None:
         """Queue the staged change. Each group of ids in `linked` is published together."""
-        sequence = self._next_sequence
-        self._next_sequence += 1
+        sequence = self.next_sequence
+        self.next_sequence += 1
         if not self.loaded or (self.idle and not self._staged):
             self.loaded = True
             self._target.publish_apps()

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from smartgw.base.os import memory
@@ -58,7 +59,7 @@ class TableUpdater:
         # A remote gateway cannot tell an unregistered app from a closed one of another tenant.
         self._announced = settings.apps == "announced" and not settings.state.sources
         self._platform = proxy.filters.platform
-        self._declared: set[str] = set()
+        self._declared: dict[str, bool] = {}
         self._apps: Collection[str] = ()
         self._complete = False
         self._due: _Generation | None = None
@@ -70,7 +71,7 @@ class TableUpdater:
         handlers.subscribe(topics.HOSTS, self._update_hosts)
         handlers.subscribe(topics.APPS, self.changes.stage)
         handlers.subscribe(topics.APPS_COMMITTED, self.changes.submit)
-        handlers.subscribe(topics.DECLARED_APPS, self._update_declared)
+        handlers.subscribe(topics.DECLARED_APPS, partial(topics.merge_into, self._declared))
         handlers.subscribe(topics.COMPLETE, self._declare)
         self._publish(self.table.snapshot)
 
@@ -118,10 +119,6 @@ class TableUpdater:
             pools.restrict(host.host_id, host.may_carry)
             if host.unresponsive:
                 pools.move_reads(host.host_id)
-
-    def _update_declared(self, changes: Mapping[str, bool | None]) -> None:
-        for app_id, declared in changes.items():
-            (self._declared.add if declared else self._declared.discard)(app_id)
 
     def _declare(self, complete: bool) -> None:
         self._apps = frozenset(self._declared)

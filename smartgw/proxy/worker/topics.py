@@ -21,6 +21,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 PART_BYTES: Final = 16_384
+_REMOVAL_BYTES: Final = 60
 
 
 class Stage(IntEnum):
@@ -103,7 +104,13 @@ class KeyedTopic(Topic[Mapping[str, T | None]]):
             yield part
 
 
-_REMOVAL_BYTES: Final = 60
+def merge_into(table: dict[str, T], changes: Mapping[str, T | None]) -> None:
+    """Apply a keyed topic's changes to a copy of its table."""
+    for key, value in changes.items():
+        if value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
 
 
 def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:

@@ -36,5 +36,5 @@ def test_silence_is_counted_in_our_own_ticks() -> None:
     assert silence.tick()
     silence.heard()
     assert not silence.tick()
-    silence.begin()
+    silence = Silence()
     assert [silence.tick() for _ in range(STARTING_TICKS)] == [False] * STARTING_TICKS

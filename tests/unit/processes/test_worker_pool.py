@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.settings.load import Settings
+from smartgw.control.workers.data_plane import WorkerPool
 from smartgw.control.workers.feed import Feed
-from smartgw.control.workers.pool import WorkerPool
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep

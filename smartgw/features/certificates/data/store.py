@@ -11,13 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from smartgw.base.settings.load import Settings
+from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import PartFault
 from smartgw.base.vault import make_vault
 from smartgw.features.certificates.data.files import POLL_SECONDS, FollowedCertificates
 from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
+from smartgw.proxy.worker.topics import merge_into
 from smartgw.transport.downstream.certificates import ServerCertificates
 from smartgw.transport.downstream.https import HttpsServer
 from smartgw_certs.pending import PendingOrder
@@ -87,10 +88,7 @@ class Https(Extension):
 
     def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
         """Answer the ACME challenges of changed orders. None removes an order."""
-        for key, order in changes.items():
-            self._ordering.pop(key, None)
-            if order is not None:
-                self._ordering[key] = order
+        merge_into(self._ordering, changes)
         self._rules.expect(self._ordering.values())
 
     def _use(self) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.base.client_ip import ip_of
@@ -13,10 +13,9 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import may_have_more
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
-from smartgw.features.tunnels.data.topics import ADMIT, ENDED, HANDOVER_BEGAN, PLACES, ROUND_TRIPS
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
-from smartgw.proxy.worker.topics import CLUSTERS
+from smartgw.proxy.worker.topics import CLUSTERS, Call, Event, Stage, Topic
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import (
@@ -52,6 +51,15 @@ from smartgw_hosts.tunnel.windows import Windows
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.tunnel_client import TunnelClient
+
+PLACES: Final = Topic[Sequence[TunnelPlace]]("tunnel places", Stage.IMMEDIATE)
+"""The processes that need tunnels."""
+HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
+"""Requests should wait longer for each host's first tunnel."""
+ADMIT: Final = Call[AskedOpening, AdmittedTunnel | RefusedTunnel]("admit tunnel")
+ENDED: Final = Event[EndedTunnel]("tunnel ended")
+ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
+"""A process's `place_id`, and the round trips of its tunnels in seconds, by their number."""
 
 _MAX_OPENINGS: Final = 256
 """Maximum number of unfinished openings of a process (13.12)."""
