@@ -31,7 +31,7 @@ from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_
 from smartgw.commands.demo.main import Interrupted, Signals
 from smartgw.commands.host.join import LIMIT
 from smartgw.commands.proxy_files import APP, HOST, SiteFiles, every_address, plan_site
-from smartgw.features.apps.cli.apps import MEMBERS
+from smartgw.features.apps.cli.options import MEMBERS
 from smartgw.features.certificates.cli import root_path
 
 HELP = "serve one app at its domain, with HTTPS, from nothing"

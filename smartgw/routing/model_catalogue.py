@@ -3,22 +3,15 @@
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from smartgw.routing.rules.document import RulesFault, RulesRefused
-from smartgw.routing.rules.form import RulesForm
-from smartgw_hosts.protocol.ids import check_app_id, check_id, check_text
-
-MAX_MODELS: Final = 1_000
 MAX_DEPLOYMENTS: Final = 16
 """Of one model."""
 MAX_WEIGHT: Final = 1_000_000
-MAX_PRIORITY: Final = 1_000
 ERROR_STATUSES: Final = (500, 502)
 """Statuses after which a model may opt in to fallback, although the call may have run."""
 
@@ -41,6 +34,7 @@ class Deployment:
         weight: its share of the requests among deployments of the same priority. 0: none.
         priority: deployments with a higher number get a call only if those with lower ones fail.
         llm: the fields of the catalog's `llm` settings that differ for this deployment, as JSON.
+        overrides: the same settings as values for the attributes of `LlmTerms`.
     """
 
     deployment_id: str
@@ -48,6 +42,7 @@ class Deployment:
     weight: int = 1
     priority: int = 0
     llm: Mapping[str, object] = field(default_factory=dict)
+    overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,100 +123,3 @@ def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> 
 def listed(app_id: str, model: str) -> dict[str, Any]:
     """Return a model as OpenAI's API lists it. `app_id` is the catalogue's."""
     return {"id": model, "object": "model", "created": 0, "owned_by": app_id}
-
-
-def read_catalogue(value: object) -> Catalogue | None:
-    """Parse the `catalogue` member of an app's record. None: the app is no catalogue.
-
-    Raises ValueError with all that is wrong.
-    """
-    if value is None:
-        return None
-    faults: list[RulesFault] = []
-    form = RulesForm(value, "", faults)
-    members = form.form("models")
-    names = sorted(members)
-    if len(names) > MAX_MODELS:
-        members.refuse("", f"has {len(names):,} models; write {MAX_MODELS:,} at most")
-        names = []
-    models = {}
-    for name in names:
-        _check(members, name, partial(check_text, "the model's name"), name)
-        entries = members.entries(name, MAX_DEPLOYMENTS, 0)
-        models[name] = tuple(_deployment(RulesForm(one, where, faults)) for where, one in entries)
-        if len({one.deployment_id for one in models[name]}) < len(models[name]):
-            members.refuse(name, "has two deployments with the same id")
-    default = form.value("default")
-    if default is not None and not (isinstance(default, str) and default in models):
-        form.refuse("default", "is none of the models")
-    fallback_on = _fallback_on(form.form("fallback_on"), models)
-    form.end()
-    if faults:
-        raise RulesRefused(*faults)
-    return Catalogue(models, None if default is None else str(default), fallback_on)
-
-
-def write_catalogue(catalogue: Catalogue | None) -> dict[str, Any] | None:
-    """Return the JSON value that `read_catalogue` parses."""
-    if catalogue is None:
-        return None
-    models = {
-        name: [_write_deployment(one) for one in deployments]
-        for name, deployments in catalogue.models.items()
-    }
-    written: dict[str, Any] = {"models": models, "default": catalogue.default}
-    if catalogue.fallback_on:
-        written["fallback_on"] = {name: [*codes] for name, codes in catalogue.fallback_on.items()}
-    return written
-
-
-def _write_deployment(deployment: Deployment) -> dict[str, Any]:
-    written: dict[str, Any] = {
-        "id": deployment.deployment_id,
-        "app": deployment.app_id,
-        "weight": deployment.weight,
-    }
-    if deployment.priority:
-        written["priority"] = deployment.priority
-    if deployment.llm:
-        written["llm"] = dict(deployment.llm)
-    return written
-
-
-def _deployment(form: RulesForm) -> Deployment:
-    deployment_id, app_id = form.value("id"), form.value("app")
-    _check(form, "id", partial(check_id, "the deployment's id"), deployment_id)
-    _check(form, "app", check_app_id, app_id)
-    weight = form.number("weight", 0, MAX_WEIGHT, 1)
-    priority = form.number("priority", 0, MAX_PRIORITY, 0)
-    # `read_terms` validates these fields, together with the settings that they override.
-    settings = form.form("llm")
-    llm = {name: value for name in settings if (value := settings.value(name)) is not None}
-    form.end()
-    return Deployment(
-        deployment_id=str(deployment_id),
-        app_id=str(app_id),
-        weight=weight,
-        priority=priority,
-        llm=llm,
-    )
-
-
-def _fallback_on(form: RulesForm, models: Container[str]) -> dict[str, tuple[int, ...]]:
-    found: dict[str, tuple[int, ...]] = {}
-    for name in sorted(form):
-        statuses = [status for _, status in form.entries(name, len(ERROR_STATUSES), 0)]
-        if name not in models:
-            form.refuse(name, "is not one of the models")
-        elif any(status not in ERROR_STATUSES for status in statuses):
-            form.refuse(name, "may contain only 500 and 502; 429, 503 and 529 always fall back")
-        elif statuses:
-            found[name] = tuple(status for status in ERROR_STATUSES if status in statuses)
-    return found
-
-
-def _check(form: RulesForm, name: str, check: Callable[[object], str], value: object) -> None:
-    try:
-        check(value)
-    except ValueError as error:
-        form.refuse(name, str(error))

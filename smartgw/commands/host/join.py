@@ -21,7 +21,7 @@ from smartgw.base.reserved_names import default_label
 from smartgw.cli.client import DEMO_FOLDER, ApiEndpoint, Unreachable, ask, ask_any, done, owner_of
 from smartgw.cli.credentials import MAX_DEMO, read_own
 from smartgw.cli.errors import CommandError
-from smartgw.features.apps.cli.apps import MEMBERS
+from smartgw.features.apps.cli.options import MEMBERS
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_id
 

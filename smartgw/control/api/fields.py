@@ -2,12 +2,13 @@
 
 import re
 from collections.abc import Callable
+from dataclasses import MISSING, fields
 from datetime import datetime
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, create_model
 
-from smartgw_hosts.protocol.ids import ID_PATTERN
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id
 
 MAX_PAGE = 1000
 DEFAULT_PAGE = 100
@@ -17,6 +18,31 @@ class Model(BaseModel):
     """An immutable model that refuses unknown members."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+
+
+class Writable:
+    """Marks a field of a record as one that API requests set. See `request_model`.
+
+    Args:
+        request_type: The field's type in requests, if it differs from the stored type.
+        **schema: Arguments for `pydantic.Field`, such as `description` and `examples`.
+    """
+
+    def __init__(self, request_type: Any = None, **schema: Any) -> None:
+        self.request_type = request_type
+        self.schema = schema
+
+
+def request_model(record_type: type) -> Any:
+    """Return a base class for a request body, with the `Writable` fields of a dataclass."""
+    definitions: dict[str, Any] = {}
+    for field in fields(record_type):
+        for marker in getattr(field.type, "__metadata__", ()):
+            if isinstance(marker, Writable):
+                schema = {} if field.default is MISSING else {"default": field.default}
+                info = Field(**schema | marker.schema)
+                definitions[field.name] = (marker.request_type or field.type, info)
+    return create_model(f"{record_type.__name__}Fields", __base__=Model, **definitions)
 
 
 def _page_size(value: object) -> object:
@@ -58,6 +84,7 @@ PageSize = Annotated[
     Field(ge=1, le=MAX_PAGE, description=f"How many a page has, 1 to {MAX_PAGE}.", examples=[2]),
 ]
 Id = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
+AppId = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)]
 Time = Annotated[
     str, Field(json_schema_extra={"format": "date-time"}, examples=["2027-01-31T12:00:00.000Z"])
 ]

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
@@ -219,8 +219,13 @@ def json_body(text: str, *, status: int = 200) -> web.Response:
     return web.Response(status=status, body=text.encode("ascii"), content_type="application/json")
 
 
+_END_OF_YEAR_9999: Final = 253_402_300_799.0
+
+
 def rfc3339(unix: float) -> str:
     """Return Unix seconds in the API's format: UTC with milliseconds."""
+    # A record may hold a time that RFC 3339 cannot express.
+    unix = min(max(unix, 0.0), _END_OF_YEAR_9999)
     text = datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds")
     return text.removesuffix("+00:00") + "Z"
 

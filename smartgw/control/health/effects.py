@@ -68,7 +68,7 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
         reasons.update(_BY_TERMS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
-    if (new.head, new.gap) != (old.head, old.gap):
+    if new.deadlines != old.deadlines:
         reasons.update(_TIMEOUTS)
     if not reasons:
         return None

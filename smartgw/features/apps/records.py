@@ -1,12 +1,22 @@
-"""The record of a registered app (contract 3.3)."""
+"""The record of a registered app (contract 3.3).
+
+`App` declares each field once, for storage, the API and `smartgw apply`. To add a field, declare it
+with `OPTIONAL` and `Writable`, and add its command-line option to `cli/options.py`.
+"""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from operator import lt
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from smartgw.base.codec import OPTIONAL, Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import (
+    MAX_HOSTNAME,
+    MAX_LABEL,
+    MAX_ORIGIN,
     are_hostnames,
     canonical_hostname,
     canonical_label,
@@ -17,8 +27,9 @@ from smartgw.base.hostnames import (
 )
 from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.features.hosts.records import read_texts
-from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms, read_terms, write_terms
+from smartgw.control.api.fields import AppId, Id, Model, Writable, judged, request_model
+from smartgw.features.apps.terms import TERMS, read_terms, write_terms
+from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms
 from smartgw.routing.policy import (
     DEFAULT_POLICY,
     AppPolicy,
@@ -28,59 +39,198 @@ from smartgw.routing.policy import (
     write_sticky,
 )
 from smartgw.state.kinds import MAX_BYTES, MAX_VALUES
-from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import check_members, parse_object
+from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.protocol.strict_json import parse_object
 
 APPS: Final = "apps"
 WITH_TERMS: Final = 2
 """That of an app with terms. Gateways that know only the first version must not serve it."""
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
-MAX_LABELS: Final = 64
-LIMITS: Final = range(1, 1_000_001)
-"""Requests of one caller in 60 s that an app may allow."""
-DEADLINES: Final = range(1, 3_601)
-"""Seconds that an app may take to answer, and between two parts of an answer."""
 _LABEL_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?\Z")
-_LABEL_VALUE_CHARACTERS = 256
-_APP_MEMBERS = frozenset(
-    ("v", "app_id", "label", "hostnames", "state", "origins", "own_cors", "limit", "labels")
+LABEL_DESCRIPTION: Final = (
+    "The label below every base domain. null: the app's id, where that is a DNS label."
 )
-_DEADLINES = frozenset(("head", "gap"))
+STICKY_DESCRIPTION: Final = (
+    "By what callers keep their host while it is healthy: a cookie of the gateway's, one of the "
+    "app's own, a header or the caller's address. null: any host gets any request."
+)
+
+
+def _require(is_valid: Callable[[Any], object], message: str) -> AfterValidator:
+    """Return a validator that rejects a value with `message` unless `is_valid` accepts it."""
+
+    def check(value: object) -> object:
+        if not is_valid(value):
+            raise ValueError(message)
+        return value
+
+    return AfterValidator(check)
+
+
+def _is_ascending(values: tuple[str, ...]) -> bool:
+    return all(map(lt, values, values[1:]))
+
+
+class StickyCookie(Model):
+    """Callers keep the host that set this cookie of the app."""
+
+    cookie: str = Field(examples=["sid"])
+
+
+class StickyHeader(Model):
+    """Requests with the same value of this header go to the same host."""
+
+    header: str = Field(examples=["X-Tenant"])
+
+
+StickyName = Annotated[
+    Literal["cookie", "address"] | StickyCookie | StickyHeader | None,
+    judged(read_sticky, BeforeValidator),
+]
+AppStateName = Literal["active", "suspended", "retired"]
+_LabelKey = Annotated[
+    str,
+    _require(_LABEL_KEY.match, "a label's key must be 1 to 63 letters, digits and . _ / - within"),
+]
+_LabelValue = Annotated[
+    str, Field(max_length=256), _require(str.isprintable, "a label's value must be printable")
+]
+Labels = Annotated[dict[_LabelKey, _LabelValue], Field(max_length=64)]
+_Seconds = Annotated[int, Field(ge=1, le=3600)]
+
+
+@dataclass(frozen=True, slots=True)
+class Deadlines:
+    """The timeouts of an app in seconds, or None for the gateway's default (contract 5.1, 3.11)."""
+
+    head: Annotated[
+        _Seconds | None,
+        Writable(examples=[300], description="Until an answer begins, all attempts together."),
+    ] = None
+    gap: Annotated[
+        _Seconds | None, Writable(examples=[60], description="Between two parts of an answer.")
+    ] = None
+
+
+class AppDeadlines(request_model(Deadlines)):  # type: ignore[misc]
+    """The time limits of an app in seconds. null: the gateway's default."""
+
+
+_NO_DEADLINES: Final = Deadlines()
 
 
 @dataclass(frozen=True, slots=True)
 class App:
-    """A registered app. `register` creates it from the values of a request.
+    """A registered app.
+
+    Requests may spell names in any form, and `register` normalizes them. Stored names must already
+    be canonical, which is much faster to check.
 
     Attributes:
-        label: label below every base domain. None: the app id, if that is a lower-case DNS label
-            (contract 3.3).
-        hostnames: other hostnames, as sorted A-labels in lower case.
-        origins: sorted origins that may read its responses (contract 3.9).
-        own_cors: the app answers preflights itself.
-        limit: requests of one caller in 60 s, None for the gateway's default (contract 6.1).
-        labels: the platform's own keys and values, sorted by key. They have no effect.
-        head, gap: deadlines in seconds, None for the gateway's defaults (contract 5.1, 3.11).
-        sticky: settings of sticky sessions, None without them (contract 3.7).
-        plain_http: plain HTTP is not redirected to HTTPS (contract 9.4).
-        tenant: the app's tenant, or None. Domains can move between apps of one tenant.
-        terms: who may call the app, and what that costs. None: anyone may, without a budget.
+        terms: Who may call the app and what that costs, or None if anyone may, without a budget.
+            Its JSON fields are declared in `terms.py`.
     """
 
-    app_id: str
-    label: str | None = None
-    hostnames: tuple[str, ...] = ()
-    state: AppState = AppState.ACTIVE
-    origins: tuple[str, ...] = ()
-    own_cors: bool = False
-    limit: int | None = None
-    labels: tuple[tuple[str, str], ...] = ()
-    head: int | None = None
-    gap: int | None = None
-    sticky: Sticky | None = None
-    plain_http: bool = False
-    tenant: str | None = None
+    app_id: AppId
+    label: Annotated[
+        Annotated[str, _require(is_label, "must be a DNS label in lower case")] | None,
+        Writable(
+            Annotated[str, Field(max_length=MAX_LABEL), AfterValidator(canonical_label)] | None,
+            examples=["shop"],
+            description=LABEL_DESCRIPTION,
+        ),
+    ] = None
+    hostnames: Annotated[
+        tuple[str, ...],
+        Field(max_length=MAX_HOSTNAMES),
+        _require(
+            lambda names: are_hostnames(names) and _is_ascending(names),
+            "must be A-labels in lower case, sorted",
+        ),
+        Writable(
+            list[
+                Annotated[str, Field(max_length=MAX_HOSTNAME), AfterValidator(canonical_hostname)]
+            ],
+            default=[],
+            max_length=MAX_HOSTNAMES,
+            examples=[["www.shop.example"]],
+            description="Exact hostnames besides, in Unicode or as A-labels.",
+        ),
+    ] = ()
+    state: Annotated[
+        AppState,
+        stored_as(AppStateName, load=AppState, dump=str),
+        Writable(
+            AppStateName,
+            description="A suspended or retired app is answered 503 `app_suspended` or "
+            "`app_retired`.",
+        ),
+    ] = AppState.ACTIVE
+    origins: Annotated[
+        tuple[str, ...],
+        Field(max_length=MAX_ORIGINS),
+        _require(
+            lambda origins: all(map(is_origin, origins)) and _is_ascending(origins),
+            "must be serialised origins, sorted",
+        ),
+        Writable(
+            list[Annotated[str, Field(max_length=MAX_ORIGIN), AfterValidator(canonical_origin)]],
+            default=[],
+            max_length=MAX_ORIGINS,
+            examples=[["https://app.example"]],
+            description="Origins whose pages may read the app's answers (CORS).",
+        ),
+    ] = ()
+    own_cors: Annotated[
+        bool, Writable(description="The app answers preflights and sets its CORS fields itself.")
+    ] = False
+    limit: Annotated[
+        Annotated[int, Field(ge=1, le=1_000_000)] | None,
+        Writable(
+            examples=[600],
+            description="Requests of one caller in 60 s. null: the gateway's own limit.",
+        ),
+    ] = None
+    labels: Annotated[
+        tuple[tuple[str, str], ...],
+        sorted_pairs(Labels),
+        Writable(
+            Labels,
+            default={},
+            examples=[{"tier": "gold"}],
+            description="Keys and values of your own; they decide nothing.",
+        ),
+    ] = ()
+    deadlines: Annotated[
+        Deadlines,
+        Codec(Deadlines),
+        OPTIONAL,
+        Writable(AppDeadlines, default=AppDeadlines(), examples=[{"head": 300}]),
+    ] = _NO_DEADLINES
+    sticky: Annotated[
+        Sticky | None,
+        stored_as(Any, load=read_sticky, dump=write_sticky),
+        OPTIONAL,
+        Writable(
+            StickyName, examples=["cookie", {"cookie": "sid"}], description=STICKY_DESCRIPTION
+        ),
+    ] = None
+    plain_http: Annotated[
+        bool,
+        OPTIONAL,
+        Writable(
+            description="The app is served over plain HTTP, too: nobody is redirected to HTTPS."
+        ),
+    ] = False
+    tenant: Annotated[
+        Id | None,
+        OPTIONAL,
+        Writable(
+            examples=["acme"],
+            description="Whose app it is. Domains can be moved between apps of one tenant.",
+        ),
+    ] = None
     terms: AppTerms | None = None
 
     @property
@@ -111,12 +261,12 @@ class App:
     @property
     def policy(self) -> AppPolicy:
         """The routing policy of the app."""
-        decided = self.origins or self.own_cors or self.limit or self.head or self.gap
+        head, gap = self.deadlines.head, self.deadlines.gap
+        decided = self.origins or self.own_cors or self.limit or head or gap
         more = self.sticky is not None or self.plain_http or self.terms is not None
         if self.state is AppState.ACTIVE and not decided and not more:
             return DEFAULT_POLICY
         origins = frozenset(origin.encode() for origin in self.origins)
-        head, gap = self.head, self.gap
         if self.terms is not None and self.terms.llm is not None:
             head, gap = head or LLM_HEAD, gap or LLM_GAP
         return AppPolicy(
@@ -133,6 +283,9 @@ class App:
         )
 
 
+APP_CODEC: Final = Codec(App, exclude=("terms",))
+
+
 def register(
     *,
     app_id: str,
@@ -140,50 +293,23 @@ def register(
     hostnames: Iterable[str] = (),
     state: str = AppState.ACTIVE,
     origins: Iterable[str] = (),
-    own_cors: bool = False,
-    limit: int | None = None,
     labels: Mapping[str, str] | None = None,
-    head: int | None = None,
-    gap: int | None = None,
+    deadlines: Mapping[str, int | None] | None = None,
     sticky: object = None,
-    plain_http: bool = False,
-    tenant: str | None = None,
-    terms: AppTerms | None = None,
+    **other_fields: Any,
 ) -> App:
-    """Return an app in canonical form. `sticky` is its JSON value.
-
-    Raises ValueError; the API has checked each value before.
-    """
+    """Return an app in canonical form for the validated JSON values of a request."""
     return App(
         app_id,
         label=None if label is None else canonical_label(label),
         hostnames=tuple(sorted(set(map(canonical_hostname, hostnames)))),
         state=AppState(state),
         origins=tuple(sorted(set(map(canonical_origin, origins)))),
-        own_cors=own_cors,
-        limit=limit,
         labels=tuple(sorted((labels or {}).items())),
-        head=head,
-        gap=gap,
+        deadlines=Deadlines(**deadlines) if deadlines else _NO_DEADLINES,
         sticky=read_sticky(sticky),
-        plain_http=plain_http,
-        tenant=tenant,
-        terms=terms,
+        **other_fields,
     )
-
-
-def check_label_key(name: str) -> None:
-    """Raise ValueError for an invalid key of a label."""
-    if not _LABEL_KEY.match(name):
-        raise ValueError("a label's key must be 1 to 63 letters, digits and . _ / - within")
-
-
-def check_label_value(value: object) -> None:
-    """Raise ValueError for an invalid value of a label."""
-    if not isinstance(value, str) or len(value) > _LABEL_VALUE_CHARACTERS:
-        raise ValueError(f"a label's value must be text of {_LABEL_VALUE_CHARACTERS} at most")
-    if not value.isprintable():
-        raise ValueError("a label's value must be printable")
 
 
 def app_key(app_id: str) -> str:
@@ -229,102 +355,18 @@ def deployments_in(value: bytes) -> frozenset[str]:
         return frozenset()
 
 
-def read_app(members: Mapping[str, object]) -> App:
+def read_app(stored: Mapping[str, object]) -> App:
     """Parse a stored app. Raises ValueError."""
-    deadlines = members.get("deadlines", dict.fromkeys(_DEADLINES))
-    sticky, plain_http = members.get("sticky"), members.get("plain_http", False)
-    tenant, terms = members.get("tenant"), write_terms(None)
-    check_members(
-        {
-            **{"deadlines": deadlines, "sticky": sticky, "plain_http": plain_http},
-            **{"tenant": tenant, **terms, **members},
-        },
-        _APP_MEMBERS | {"deadlines", "sticky", "plain_http", "tenant", *terms},
-    )
-    if not isinstance(deadlines, dict):
-        raise ValueError("deadlines: must be an object")
-    check_members(deadlines, _DEADLINES)
-    for seconds in deadlines.values():
-        if seconds is not None and (type(seconds) is not int or seconds not in DEADLINES):
-            raise ValueError("deadlines: must be 1 to 3600 seconds, or null")
-    label, limit, own_cors = members["label"], members["limit"], members["own_cors"]
-    state = AppState(str(members["state"]))
-    if state is AppState.UNREADABLE:
-        raise ValueError("state: must be active, suspended or retired")
-    if label is not None and not (isinstance(label, str) and is_label(label)):
-        raise ValueError("label: must be a DNS label in lower case, or null")
-    if type(own_cors) is not bool:
-        raise ValueError("own_cors: must be true or false")
-    if type(plain_http) is not bool:
-        raise ValueError("plain_http: must be true or false")
-    if limit is not None and (type(limit) is not int or limit not in LIMITS):
-        raise ValueError("limit: must be 1 to 1000000, or null")
-    hostnames = read_texts(members, "hostnames", MAX_HOSTNAMES)
-    if not are_hostnames(hostnames) or not _ascending(hostnames):
-        raise ValueError("hostnames: must be A-labels in lower case, sorted")
-    origins = read_texts(members, "origins", MAX_ORIGINS)
-    if not all(map(is_origin, origins)) or not _ascending(origins):
-        raise ValueError("origins: must be serialised origins, sorted")
-    return App(
-        app_id=check_app_id(members["app_id"]),
-        label=label,
-        hostnames=hostnames,
-        state=state,
-        origins=origins,
-        own_cors=own_cors,
-        limit=limit,
-        labels=_labels(members["labels"]),
-        head=deadlines["head"],
-        gap=deadlines["gap"],
-        sticky=_sticky(sticky),
-        plain_http=plain_http,
-        tenant=None if tenant is None else check_id("tenant", tenant),
-        terms=read_terms(members),
-    )
+    fields = dict(stored)
+    terms = read_terms({name: fields.pop(name) for name in TERMS if name in fields})
+    return APP_CODEC.load(fields, terms=terms)
 
 
-def _sticky(value: object) -> Sticky | None:
-    try:
-        return read_sticky(value)
-    except ValueError as error:
-        raise ValueError(f"sticky: {error}") from None
-
-
-def _ascending(values: tuple[str, ...]) -> bool:
-    return all(map(lt, values, values[1:]))
-
-
-def _labels(labels: object) -> tuple[tuple[str, str], ...]:
-    if not isinstance(labels, dict) or len(labels) > MAX_LABELS:
-        raise ValueError(f"labels: must be an object with at most {MAX_LABELS} members")
-    for name, value in labels.items():
-        check_label_key(name)
-        check_label_value(value)
-    return tuple(sorted(labels.items()))
-
-
-def app_members(record: App) -> dict[str, Any]:
+def write_app(app: App) -> dict[str, Any]:
     """Return the stored fields of an app."""
-    members: dict[str, Any] = {
-        "app_id": record.app_id,
-        "label": record.label,
-        "hostnames": record.hostnames,
-        "state": record.state.value,
-        "origins": record.origins,
-        "own_cors": record.own_cors,
-        "limit": record.limit,
-        "labels": dict(record.labels),
-    }
-    if record.head or record.gap:
-        members["deadlines"] = {"head": record.head, "gap": record.gap}
-    if record.sticky is not None:
-        members["sticky"] = write_sticky(record.sticky)
-    if record.plain_http:
-        members["plain_http"] = True
-    if record.tenant is not None:
-        members["tenant"] = record.tenant
-    if record.terms is not None:
-        members |= write_terms(record.terms)
-        if members["exposure"] == "auto":
-            del members["exposure"]  # earlier versions cannot read this value
-    return members
+    stored = APP_CODEC.dump(app)
+    if app.terms is not None:
+        stored |= write_terms(app.terms)
+        if stored["exposure"] == "auto":
+            del stored["exposure"]  # earlier versions cannot read this value
+    return stored

@@ -4,15 +4,15 @@ Small rules are one record, the head. Large ones have parts, which the head list
 overwritten, so one write of the head puts a change in force.
 """
 
-import base64
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Annotated, Final, Literal
 
-from smartgw.features.dns.records import MOST_CONTENT, content_of, part_names
-from smartgw_hosts.protocol.ids import check_app_id
-from smartgw_hosts.protocol.strict_json import check_members
+from pydantic import Field
+
+from smartgw.base.codec import Alias, Codec
+from smartgw.control.api.fields import AppId
+from smartgw.features.dns.records import MOST_CONTENT, PartContent, PartName, PartNames
 
 RULES: Final = "rules"
 RULE_PARTS: Final = "ruleparts"
@@ -23,8 +23,7 @@ MAX_PARTS: Final = 7
 
 _PLATFORM_KEY: Final = "platform"
 """No id in hex is written so."""
-_HEAD_MEMBERS = frozenset(("v", "app_id", "content", "parts"))
-_PART_MEMBERS = frozenset(("v", "app_id", "part", "content"))
+_AppOrPlatform = AppId | Literal[""]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,18 +35,18 @@ class RulesHead:
         parts: the names of the parts with the rest, in order.
     """
 
-    app_id: str
-    content: bytes
-    parts: tuple[str, ...] = ()
+    app_id: _AppOrPlatform
+    content: PartContent
+    parts: Annotated[PartNames, Field(max_length=MAX_PARTS)] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class RulesPart:
     """A part of the rules of an app."""
 
-    app_id: str
-    name: str
-    content: bytes
+    app_id: _AppOrPlatform
+    name: Annotated[PartName, Alias("part")]
+    content: PartContent
 
 
 def rules_key(app_id: str) -> str:
@@ -76,33 +75,8 @@ def cut(document: bytes) -> list[bytes]:
     return [document[at : at + MOST_CONTENT] for at in range(0, len(document), MOST_CONTENT)]
 
 
-def rules_members(record: RulesHead | RulesPart) -> dict[str, Any]:
-    """Return the stored members of a record, without the version."""
-    members = {"app_id": record.app_id, "content": base64.b64encode(record.content).decode()}
-    if isinstance(record, RulesHead):
-        return {**members, "parts": record.parts}
-    return {**members, "part": record.name}
-
-
-def rules_of(members: Mapping[str, Any]) -> RulesHead:
-    """Parse the stored members of a head. Raises ValueError."""
-    check_members(members, _HEAD_MEMBERS)
-    parts = part_names(members["parts"])
-    if len(parts) > MAX_PARTS:
-        raise ValueError(f"parts: must be {MAX_PARTS} at most")
-    return RulesHead(_app_id(members), content_of(members), parts)
-
-
-def rules_part_of(members: Mapping[str, Any]) -> RulesPart:
-    """Parse the stored members of a part. Raises ValueError."""
-    check_members(members, _PART_MEMBERS)
-    name, *_ = part_names([members["part"]])
-    return RulesPart(_app_id(members), name, content_of(members))
-
-
-def _app_id(members: Mapping[str, Any]) -> str:
-    app_id = members["app_id"]
-    return PLATFORM if app_id == PLATFORM else check_app_id(app_id)
+RULES_CODEC: Final = Codec(RulesHead)
+RULES_PART_CODEC: Final = Codec(RulesPart, first=("app_id", "content"))
 
 
 def _coded(app_id: str) -> str:

@@ -1,15 +1,55 @@
-"""The members of an app that say who may call it, and what that costs (contract 14.1)."""
+"""The fields of an app that say who may call it and what that costs (contract 14.1).
 
-from typing import Annotated, Literal
+The same models validate API requests and stored records. `parse_terms` then checks the rules that
+JSON Schema cannot express, and builds the compact values that workers use.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, replace
+from functools import partial
+from itertools import starmap
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
+from smartgw.base.codec import validate
 from smartgw.control.api.fields import Id, Model
+from smartgw.routing.access_policy import (
+    CALLER_KINDS,
+    CAPS,
+    LLM_BODY,
+    LLM_BUDGETS,
+    MAX_TEXT,
+    OPEN,
+    THOUSANDTHS,
+    AppProtocol,
+    AppTerms,
+    IssuerRule,
+    LlmTerms,
+    TokenWeights,
+    UnitBudgets,
+    check_printable,
+)
+from smartgw.routing.model_catalogue import (
+    ERROR_STATUSES,
+    MAX_DEPLOYMENTS,
+    MAX_WEIGHT,
+    Catalogue,
+    Deployment,
+)
+from smartgw.routing.model_prices import ModelPrice
+from smartgw_hosts.protocol.ids import check_app_id, check_text
+
+_MAX_NUMBER: Final = 1_000
+_MAX_PRICE: Final = 1_000_000
+_MILLIONTHS: Final = 1_000_000
 
 Units = Annotated[int, Field(ge=1, le=1_000_000_000)]
-_Name = Annotated[str, Field(min_length=1, max_length=256)]
-_Number = Annotated[float, Field(ge=0, le=1000)]
-_Price = Annotated[float, Field(ge=0, le=1_000_000)]
+_Name = Annotated[str, Field(min_length=1, max_length=MAX_TEXT)]
+_Number = Annotated[float, Field(ge=0, le=_MAX_NUMBER)]
+_Price = Annotated[float, Field(ge=0, le=_MAX_PRICE)]
+_Tokens = Annotated[int, Field(ge=CAPS[0], le=CAPS[-1])]
+_CapField = Literal["max_tokens", "max_completion_tokens"]
 
 
 class IssuerRole(Model):
@@ -55,10 +95,8 @@ class PriceForm(Model):
 class LlmForm(Model):
     """How calls of an app with the protocol `llm` are read and priced."""
 
-    output: int = Field(
-        default=4096, ge=1, le=10_000_000, description="Tokens to ask for if a call has no cap."
-    )
-    cap: Literal["max_tokens", "max_completion_tokens"] = "max_tokens"
+    output: _Tokens = Field(default=4096, description="Tokens to ask for if a call has no cap.")
+    cap: _CapField = "max_tokens"
     bytes_per_token: _Number = 2
     weights: WeightsForm = WeightsForm()
     model: _Name | None = Field(
@@ -82,8 +120,8 @@ class DeploymentLlmForm(Model):
     """The `llm` settings that differ for one deployment. Null: the catalog's setting applies."""
 
     model: _Name | None = Field(default=None, description="The model name that its servers expect.")
-    output: int | None = Field(default=None, ge=1, le=10_000_000)
-    cap: Literal["max_tokens", "max_completion_tokens"] | None = None
+    output: _Tokens | None = None
+    cap: _CapField | None = None
     bytes_per_token: _Number | None = None
     weights: WeightsForm | None = None
     prices: dict[_Name, PriceForm] | None = Field(
@@ -96,7 +134,7 @@ class DeploymentForm(Model):
 
     id: Id = Field(examples=["stable"])
     app: _Name = Field(examples=["llama"])
-    weight: int = Field(default=1, ge=0, le=1_000_000, description="Its share of the calls.")
+    weight: int = Field(default=1, ge=0, le=MAX_WEIGHT, description="Its share of the calls.")
     priority: int = Field(
         default=0,
         ge=0,
@@ -156,3 +194,235 @@ class TermsForm(Model):
     )
     llm: LlmForm | None = Field(default=None, examples=[None])
     catalogue: CatalogueForm | None = Field(default=None, examples=[None])
+
+
+TERMS: Final = tuple(TermsForm.model_fields)
+"""The fields of an app's JSON that make up its `terms`."""
+
+
+def read_terms(fields: Mapping[str, object]) -> AppTerms | None:
+    """Validate the JSON of `TERMS`, and return the result of `parse_terms`. Raises ValueError."""
+    return parse_terms(validate(TermsForm.model_validate_json, fields)) if fields else None
+
+
+def parse_terms(form: TermsForm) -> AppTerms | None:
+    """Return the terms for validated fields, or None if they are all defaults.
+
+    Raises:
+        ValueError: The fields are inconsistent. The message starts with the name of a field.
+    """
+    issuers = [
+        IssuerRule(**{name: check_printable(name, text) for name, text in caller})
+        for caller in form.callers
+        if not isinstance(caller, str)
+    ]
+    catalog = None if form.catalogue is None else _parse_catalog(form.catalogue)
+    implies_llm = catalog is not None and "protocol" not in form.model_fields_set
+    protocol = AppProtocol.LLM if implies_llm else AppProtocol(form.protocol)
+    is_llm = protocol is AppProtocol.LLM
+    for name, value in (("llm", form.llm), ("catalogue", catalog)):
+        if value is not None and not is_llm:
+            raise ValueError(f'{name}: needs the protocol "llm"')
+    budget = LLM_BUDGETS if is_llm else None
+    if form.budget is not None:
+        # An omitted bucket keeps its default capacity, but null removes the bucket.
+        budget = replace(budget or UnitBudgets(), **form.budget.model_dump(exclude_unset=True))
+    terms = AppTerms(
+        anyone="anyone" in form.callers,
+        keys="keys" in form.callers,
+        sessions="sessions" in form.callers,
+        issuers=tuple(dict.fromkeys(issuers)),
+        internal=form.exposure == "internal",
+        protocol=protocol,
+        budget=budget,
+        max_body=form.max_body or (LLM_BODY if is_llm else None),
+        llm=LlmTerms(**_parse_llm(form.llm or LlmForm())) if is_llm else None,
+        catalogue=catalog,
+        public=form.exposure == "public",
+    )
+    return None if terms == OPEN else terms
+
+
+def write_terms(terms: AppTerms | None) -> dict[str, Any]:
+    """Return the JSON of all `TERMS`."""
+    terms = terms or OPEN
+    return {
+        "callers": [
+            *(kind for kind in CALLER_KINDS if getattr(terms, kind)),
+            *(
+                {name: text for name, text in asdict(rule).items() if text}
+                for rule in terms.issuers
+            ),
+        ],
+        "exposure": "internal" if terms.internal else "public" if terms.public else "auto",
+        "protocol": terms.protocol.value,
+        "budget": terms.budget and write_budget(terms.budget),
+        "max_body": terms.max_body,
+        "llm": terms.llm and _write_llm(terms.llm),
+        "catalogue": terms.catalogue and _write_catalog(terms.catalogue),
+    }
+
+
+def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
+    """Return the JSON of a `BudgetForm`."""
+    return {"app": budget.app, "caller": budget.caller, "day": budget.day}
+
+
+def _parse_llm(form: LlmForm | DeploymentLlmForm) -> dict[str, Any]:
+    """Return the attributes of `LlmTerms` for the fields that are not null."""
+    settings = {name: value for name, value in form if value is not None}
+    if form.bytes_per_token is not None:
+        settings["bytes_per_token"] = _thousandths(form.bytes_per_token)
+    if form.bytes_per_token == 0:
+        raise ValueError("llm: bytes_per_token must be more than 0")
+    if isinstance(form, LlmForm):
+        if not all(map(_is_operation, form.paths)):
+            raise ValueError('llm: each of paths must be as "POST /v1/audio/speech"')
+        settings["paths"] = tuple(sorted(form.paths.items()))
+    if form.weights is not None:
+        settings["weights"] = TokenWeights(*(_thousandths(weight) for _, weight in form.weights))
+    if form.model is not None:
+        check_printable("llm", form.model)
+    if form.prices is not None:
+        settings["prices"] = tuple(sorted(starmap(_parse_price, form.prices.items())))
+    return settings
+
+
+def _write_llm(llm: LlmTerms) -> dict[str, Any]:
+    prices = {
+        model: dict(zip(PriceForm.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
+        for model, *amounts in llm.prices
+    }
+    return {
+        "output": llm.output,
+        "cap": llm.cap,
+        "bytes_per_token": _decimal(llm.bytes_per_token),
+        "weights": {
+            kind: _decimal(getattr(llm.weights, kind)) for kind in WeightsForm.model_fields
+        },
+        "model": llm.model,
+        "paths": dict(llm.paths),
+        # Omitted when empty, so that gateways of earlier versions can still read the record.
+        **({"prices": prices} if prices else {}),
+    }
+
+
+def _is_operation(text: str) -> bool:
+    method, _, path = text.partition(" ")
+    return text.isascii() and method.isupper() and path.startswith("/")
+
+
+def _thousandths(number: float) -> int:
+    if round(number, 3) != number:
+        raise ValueError(
+            f"llm: must be a number from 0 to {_MAX_NUMBER} with three decimals at most"
+        )
+    return round(number * THOUSANDTHS)
+
+
+def _decimal(thousandths: int) -> int | float:
+    return thousandths / THOUSANDTHS if thousandths % THOUSANDTHS else thousandths // THOUSANDTHS
+
+
+def _parse_price(model: str, price: PriceForm) -> ModelPrice:
+    def millionths(kind: str, amount: float) -> int:
+        if round(amount, 6) != amount:
+            raise ValueError(
+                f'llm: prices: the {kind} price of "{model}" must be a number from 0 to '
+                f"{_MAX_PRICE:,} with at most six decimals"
+            )
+        return round(amount * _MILLIONTHS)
+
+    return (
+        check_text("llm: prices: the model name", model),
+        millionths("input", price.input),
+        millionths("cached", price.input if price.cached is None else price.cached),
+        millionths("output", price.output),
+    )
+
+
+def _parse_catalog(form: CatalogueForm) -> Catalogue:
+    if errors := "; ".join(_catalog_errors(form)):
+        raise ValueError(f"catalogue: {errors}")
+    return Catalogue(
+        models={
+            model: tuple(_parse_deployment(model, one) for one in deployments)
+            for model, deployments in sorted(form.models.items())
+        },
+        default=form.default,
+        fallback_on={
+            model: tuple(sorted({*statuses}))
+            for model, statuses in sorted(form.fallback_on.items())
+            if statuses
+        },
+    )
+
+
+def _catalog_errors(form: CatalogueForm) -> Iterator[str]:
+    """Yield every error of a catalog, prefixed with its JSON pointer."""
+    for model, deployments in sorted(form.models.items()):
+        pointer = _pointer("models", model)
+        yield from _check(pointer, partial(check_text, "the model's name"), model)
+        if len(deployments) > MAX_DEPLOYMENTS:
+            yield f"{pointer}: has {len(deployments):,} entries; write 0 to {MAX_DEPLOYMENTS}"
+            continue
+        for index, deployment in enumerate(deployments):
+            yield from _check(f"{pointer}/{index}/app", check_app_id, deployment.app)
+        if len({deployment.id for deployment in deployments}) < len(deployments):
+            yield f"{pointer}: has two deployments with the same id"
+    if form.default is not None and form.default not in form.models:
+        yield "/default: is none of the models"
+    for model, statuses in sorted(form.fallback_on.items()):
+        pointer = _pointer("fallback_on", model)
+        if len(statuses) > len(ERROR_STATUSES):
+            yield f"{pointer}: has {len(statuses):,} entries; write 0 to {len(ERROR_STATUSES)}"
+        if model not in form.models:
+            yield f"{pointer}: is not one of the models"
+
+
+def _pointer(field: str, model: str) -> str:
+    return f"/{field}/{model.replace('~', '~0').replace('/', '~1')}"
+
+
+def _check(pointer: str, check: Callable[[str], object], value: str) -> Iterator[str]:
+    try:
+        check(value)
+    except ValueError as error:
+        yield f"{pointer}: {error}"
+
+
+def _parse_deployment(model: str, form: DeploymentForm) -> Deployment:
+    try:
+        overrides = _parse_llm(form.llm)
+    except ValueError as error:
+        raise ValueError(f'catalogue: model "{model}", deployment "{form.id}": {error}') from None
+    return Deployment(
+        deployment_id=form.id,
+        app_id=form.app,
+        weight=form.weight,
+        priority=form.priority,
+        llm=form.llm.model_dump(include={*overrides}, exclude_unset=True),
+        overrides=overrides,
+    )
+
+
+def _write_catalog(catalog: Catalogue) -> dict[str, Any]:
+    fallback_on = {model: [*statuses] for model, statuses in catalog.fallback_on.items()}
+    return {
+        "models": {
+            model: [*map(_write_deployment, deployments)]
+            for model, deployments in catalog.models.items()
+        },
+        "default": catalog.default,
+        **({"fallback_on": fallback_on} if fallback_on else {}),
+    }
+
+
+def _write_deployment(deployment: Deployment) -> dict[str, Any]:
+    return {
+        "id": deployment.deployment_id,
+        "app": deployment.app_id,
+        "weight": deployment.weight,
+        **({"priority": deployment.priority} if deployment.priority else {}),
+        **({"llm": dict(deployment.llm)} if deployment.llm else {}),
+    }

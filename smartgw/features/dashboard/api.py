@@ -36,7 +36,7 @@ from smartgw.control.api.responses import ApiError, add_fields, json_response, o
 from smartgw.control.api.rights import allow
 from smartgw.control.api.sign_in import CODE_SECONDS, READER, PageSignIn
 from smartgw.control.context import Context
-from smartgw.features.apps.api.models import AppStateName
+from smartgw.features.apps.records import AppStateName
 from smartgw.features.dashboard.tables import AppTable, Column, HostTable, SortableTable
 from smartgw.features.hosts.api.hosts import desired_of, host_json
 from smartgw.features.hosts.api.models import HostFull

@@ -5,19 +5,21 @@ in force. Parts are never overwritten.
 """
 
 import base64
-import re
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from pydantic import Field
+
+from smartgw.base.codec import OPTIONAL, Alias, Base64, Codec, stored_as
+from smartgw.control.api.fields import judged
 from smartgw.state.desired import Draft, Entry, StateDifference, record_of
 from smartgw.state.kinds import Kind
-from smartgw_dns.dnssec.signing import AtParent, Signing, ZoneKey
+from smartgw_dns.dnssec.signing import Signing, ZoneKey
 from smartgw_dns.zones.names import text_of
-from smartgw_dns.zones.records import RecordRefused, read_name
+from smartgw_dns.zones.records import read_name
 from smartgw_dns.zones.zone_storage import MOST_PLACES
-from smartgw_hosts.protocol.strict_json import check_members
 
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
@@ -31,11 +33,57 @@ SIGNED: Final = 2
 INVENTORY_ORIGIN: Final = read_name("managers.smartgw.invalid.")
 """The parts of this reserved name (RFC 6761) hold inventories; see `managers.py`."""
 
-_ID = re.compile(r"[0-9a-v]{16}\Z")
-_HEAD_MEMBERS = frozenset(("v", "zone", "serial", "records", "size", "content", "places"))
-_PART_MEMBERS = frozenset(("v", "zone", "part", "content"))
-_COUNTS = range(1 << 32)
-_DNSKEY_BYTES = 68
+_DNSKEY_BYTES: Final = 68
+"""The size of a DNSKEY record for ECDSA P-256."""
+
+
+def _parse_origin(text: str) -> bytes:
+    origin = read_name(text)
+    if text_of(origin) != text or origin != origin.lower():
+        raise ValueError("must be in lower case, escaped where it has to be only")
+    return origin
+
+
+def _check_unique(parts: Sequence[str]) -> None:
+    if len({*parts}) != len(parts):
+        raise ValueError("must list each part only once")
+
+
+def _check_places(places: Sequence[Sequence[str]]) -> None:
+    if len(places).bit_count() > 1:
+        raise ValueError("the number of places must be a power of two")
+    _check_unique([name for place in places for name in place])
+
+
+PartName = Annotated[str, Field(pattern="^[0-9a-v]{16}$")]
+PartNames = Annotated[tuple[PartName, ...], judged(_check_unique)]
+PartContent = Annotated[Base64, Field(max_length=MOST_CONTENT)]
+_Origin = Annotated[bytes, stored_as(str, load=_parse_origin, dump=text_of), Alias("zone")]
+_Uint32 = Annotated[int, Field(ge=0, lt=1 << 32)]
+_ZONE_KEY: Final = Codec(
+    ZoneKey,
+    types={
+        "dnskey": Annotated[
+            bytes,
+            stored_as(str, load=bytes.fromhex, dump=bytes.hex),
+            Field(min_length=_DNSKEY_BYTES, max_length=_DNSKEY_BYTES),
+        ],
+        "serial": _Uint32,
+        "known_at": _Uint32 | None,
+        "ds_until": _Uint32,
+    },
+)
+_SIGNING: Final = Codec(
+    Signing,
+    types={
+        "keys": Annotated[
+            tuple[Annotated[ZoneKey, _ZONE_KEY], ...], Field(min_length=1, max_length=2)
+        ],
+        "renewed": _Uint32,
+        "ttl": _Uint32,
+        "ds_ttl": _Uint32,
+    },
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +99,15 @@ class ZoneHead:
         signing: its keys, None if it is not signed.
     """
 
-    origin: bytes
-    serial: int
-    records: int
-    size: int
-    content: bytes
-    places: tuple[tuple[str, ...], ...] = ()
-    signing: Signing | None = None
+    origin: _Origin
+    serial: _Uint32
+    records: _Uint32
+    size: _Uint32
+    content: PartContent
+    places: Annotated[
+        tuple[tuple[PartName, ...], ...], Field(max_length=MOST_PLACES), judged(_check_places)
+    ] = ()
+    signing: Annotated[Signing | None, _SIGNING, OPTIONAL] = None
 
     @property
     def parts(self) -> frozenset[str]:
@@ -69,9 +119,9 @@ class ZoneHead:
 class ZonePart:
     """A part of the content."""
 
-    origin: bytes
-    name: str
-    content: bytes
+    origin: _Origin
+    name: Annotated[PartName, Alias("part")]
+    content: PartContent
 
 
 @lru_cache(65_536)
@@ -109,124 +159,14 @@ def part_name(nonce: bytes) -> str:
     return _base32(nonce)
 
 
-def head_members(head: ZoneHead) -> dict[str, Any]:
-    """Return the stored members of a head, without the version."""
-    signed = {} if head.signing is None else {"signing": _stored(head.signing)}
-    return {
-        "zone": text_of(head.origin),
-        "serial": head.serial,
-        "records": head.records,
-        "size": head.size,
-        "content": base64.b64encode(head.content).decode(),
-        "places": head.places,
-        **signed,
-    }
+_HEAD: Final = Codec(ZoneHead)
+_PART: Final = Codec(ZonePart)
 
 
-def _stored(signing: Signing) -> dict[str, Any]:
-    keys = [{**asdict(key), "dnskey": key.dnskey.hex()} for key in signing.keys]
-    return {**asdict(signing), "keys": keys}
-
-
-def _signing_of(value: object) -> Signing:
-    """Parse the result of `_stored`. Raises ValueError."""
-    members = _typed(value, Signing, keys=list)
-    keys = tuple(map(_key_of, members["keys"]))
-    if len(keys) not in (1, 2):
-        raise ValueError("signing: must have one or two keys")
-    return Signing(**{**members, "keys": keys})
-
-
-def _key_of(value: object) -> ZoneKey:
-    members = _typed(value, ZoneKey, dnskey=str, at_parent=str)
-    members["dnskey"] = bytes.fromhex(members["dnskey"])
-    members["at_parent"] = AtParent(members["at_parent"])
-    if len(members["dnskey"]) != _DNSKEY_BYTES:
-        raise ValueError("signing: a key must be ECDSA P-256")
-    return ZoneKey(**members)
-
-
-def _typed(value: object, kind: type[Signing | ZoneKey], **stored_as: type) -> dict[str, Any]:
-    """Return the members of an object that has the fields of `kind`. Raises ValueError."""
-    types: dict[str, Any] = {one.name: one.type for one in fields(kind)} | stored_as
-    if not isinstance(value, dict) or value.keys() != types.keys():
-        raise ValueError(f"signing: must have {', '.join(types)}")
-    for name, member in value.items():
-        if not isinstance(member, types[name]) or (type(member) is int and member not in _COUNTS):
-            raise ValueError(f"signing: {name} is invalid")
-    return dict(value)
-
-
-def part_members(part: ZonePart) -> dict[str, Any]:
-    """Return the stored members of a part, without the version."""
-    return {
-        "zone": text_of(part.origin),
-        "part": part.name,
-        "content": base64.b64encode(part.content).decode(),
-    }
-
-
-def head_of(members: Mapping[str, Any]) -> ZoneHead:
-    """Parse the result of `head_members`. Raises ValueError."""
-    signed = members.get("v") == SIGNED
-    check_members(members, _HEAD_MEMBERS | {"signing"} if signed else _HEAD_MEMBERS)
-    signing = _signing_of(members["signing"]) if signed else None
-    serial, records, size = counts = [members[n] for n in ("serial", "records", "size")]
-    if any(type(count) is not int or count not in _COUNTS for count in counts):
-        raise ValueError("serial, records, size: must be 0 to 4294967295")
-    places = members["places"]
-    if not isinstance(places, list) or len(places) > MOST_PLACES or len(places).bit_count() > 1:
-        raise ValueError(f"places: must be lists, a power of two of them, {MOST_PLACES} at most")
-    named = tuple(map(part_names, places))
-    if len({name for place in named for name in place}) != sum(map(len, named)):
-        raise ValueError("places: two have the same part")
-    return ZoneHead(
-        origin=_origin(members),
-        serial=serial,
-        records=records,
-        size=size,
-        content=content_of(members),
-        places=named,
-        signing=signing,
-    )
-
-
-def part_of(members: Mapping[str, Any]) -> ZonePart:
-    """Parse the result of `part_members`. Raises ValueError."""
-    check_members(members, _PART_MEMBERS)
-    name, *_ = part_names([members["part"]])
-    return ZonePart(_origin(members), name, content_of(members))
-
-
-def part_names(values: object) -> tuple[str, ...]:
-    """Return the names in a list of parts. Raises ValueError."""
-    if not isinstance(values, list) or len(set(map(str, values))) != len(values):
-        raise ValueError("must be lists of parts, each once")
-    if not all(isinstance(value, str) and _ID.match(value) for value in values):
-        raise ValueError("a part must be named by 16 digits of base32")
-    return tuple(values)
-
-
-def _origin(members: Mapping[str, Any]) -> bytes:
-    text = members["zone"]
-    try:
-        origin = read_name(text)
-    except RecordRefused as error:
-        raise ValueError(f"zone: {error}") from None
-    if text_of(origin) != text or origin != origin.lower():
-        raise ValueError("zone: must be in lower case, escaped where it has to be only")
-    return origin
-
-
-def content_of(members: Mapping[str, Any]) -> bytes:
-    """Return the decoded content of a stored record. Raises ValueError."""
-    text = members["content"]
-    if not isinstance(text, str):
-        raise ValueError("content: must be text")
-    content = base64.b64decode(text, validate=True)
-    if len(content) > MOST_CONTENT:
-        raise ValueError(f"content: more than {MOST_CONTENT} octets")
-    return content
+def _read_head(stored: Mapping[str, Any]) -> ZoneHead:
+    if ("signing" in stored) != (stored["v"] == SIGNED):
+        raise ValueError(f"signing: is required in version {SIGNED}, and not allowed before")
+    return _HEAD.load(stored)
 
 
 def _coded(origin: bytes) -> str:
@@ -266,8 +206,8 @@ KINDS: Final = (
         prefix=HEADS,
         model=ZoneHead,
         key=lambda head: head_key(head.origin),
-        read=head_of,
-        write=head_members,
+        read=_read_head,
+        write=_HEAD.dump,
         version=SIGNED,
         version_of=lambda head: 1 if head.signing is None else SIGNED,
         describe=_describe,
@@ -278,8 +218,8 @@ KINDS: Final = (
         prefix=PARTS,
         model=ZonePart,
         key=lambda part: part_key(part.origin, part.name),
-        read=part_of,
-        write=part_members,
+        read=_PART.load,
+        write=_PART.dump,
         describe=_describe,
         listed=lambda part: part.origin == INVENTORY_ORIGIN,
         is_part=True,

@@ -4,14 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
-from smartgw.control.api.fields import Id as Id
-from smartgw.control.api.fields import Model as Model
-from smartgw.control.api.fields import NextCursor
-from smartgw.control.api.fields import Page as Page
-from smartgw.control.api.fields import PageSize as PageSize
-from smartgw.control.api.fields import Time as Time
-from smartgw.control.api.fields import unix_of as unix_of
+from smartgw.control.api.fields import Model, NextCursor, Page, Time
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict
 

@@ -4,11 +4,15 @@ A check without a new result is not written. So a record has the present state, 
 result of each cluster.
 """
 
-from collections.abc import Iterator, Mapping, Set
-from dataclasses import dataclass
-from typing import Any, Final
+from collections.abc import Iterator, Set
+from dataclasses import asdict, dataclass
+from typing import Annotated, Final
 
+from pydantic import Field
+
+from smartgw.base.codec import Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
+from smartgw.control.api.fields import AppId, Id, Model, judged
 from smartgw.features.apps.queries import ROUTING, app_of_claim, apps_below
 from smartgw.features.apps.records import APPS, app_key
 from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life
@@ -16,21 +20,16 @@ from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFindin
 from smartgw.routing.table import domain_id
 from smartgw.state.desired import Desired, Draft, Entry, record_of
 from smartgw.state.kinds import Kind, claims_of
-from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import check_members
 
 DOMAINS: Final = "domains"
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
 MAX_SEEN: Final = 300
 """Characters of what a look has found in place of a proof."""
-_TOKEN_CHARACTERS: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 TOKEN_BYTES: Final = 20
-_MEMBERS = frozenset(
-    ("v", "domain", "app_id", "token", "state", "mapped", "since", "asked", "proof", "zone")
-) | {"looks", "taken"}
-_PROBER_MEMBERS = frozenset(("v", "cluster", "gateway", "at"))
-_LOOK_MEMBERS = frozenset(("at", "proof", "verdict", "reason", "seen"))
+
+_Time = Annotated[float, Field(ge=0, lt=1 << 40)]
+_Text = Annotated[str, Field(max_length=MAX_SEEN)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +39,33 @@ class Look:
     at: float
     proof: DomainProof
     finding: ProofFinding
+
+
+class _StoredLook(Model):
+    """A `Look`, with the fields of its finding inlined."""
+
+    at: _Time
+    proof: DomainProof
+    verdict: ProofVerdict
+    reason: ProofFault | None
+    seen: _Text
+
+
+def _check_domain(domain: str) -> None:
+    if not is_hostname(domain.removeprefix(WILDCARD)):
+        raise ValueError("must be A-labels in lower case")
+
+
+_Look = Annotated[
+    Look,
+    stored_as(
+        _StoredLook,
+        load=lambda one: Look(one.at, one.proof, ProofFinding(one.verdict, one.reason, one.seen)),
+        dump=lambda look: _StoredLook.model_construct(
+            at=look.at, proof=look.proof, **asdict(look.finding)
+        ),
+    ),
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,16 +83,19 @@ class DomainClaim:
         taken: another app has proven the domain and took it over.
     """
 
-    domain: str
-    app_id: str
-    token: str
+    domain: Annotated[str, judged(_check_domain)]
+    app_id: AppId
+    token: Annotated[str, Field(pattern="^([a-z2-7]{32})?$")]
     state: ClaimState
     mapped: bool
-    since: float
-    asked: float
+    since: _Time
+    asked: _Time
     proof: DomainProof | None = None
-    zone: str = ""
-    looks: tuple[tuple[str, Look], ...] = ()
+    zone: _Text = ""
+    looks: Annotated[
+        tuple[tuple[str, Look], ...],
+        sorted_pairs(Annotated[dict[Id, _Look], Field(max_length=MAX_CLUSTERS)]),
+    ] = ()
     taken: bool = False
 
     @property
@@ -94,29 +123,14 @@ class DomainProber:
     The gateways of a cluster divide the daily checks by these records.
     """
 
-    cluster: str
-    gateway: str
-    at: float
+    cluster: Id
+    gateway: Id
+    at: _Time
 
 
 def prober_key(cluster: str, gateway: str) -> str:
     """Return the key of a gateway that checks domains."""
     return f"{PROBERS}.{cluster}.{gateway}"
-
-
-def prober_members(prober: DomainProber) -> dict[str, Any]:
-    """Return the stored members, without the version."""
-    return {"cluster": prober.cluster, "gateway": prober.gateway, "at": prober.at}
-
-
-def prober_of(members: Mapping[str, Any]) -> DomainProber:
-    """Parse the result of `prober_members`. Raises ValueError."""
-    check_members(members, _PROBER_MEMBERS)
-    return DomainProber(
-        check_id("cluster", members["cluster"]),
-        check_id("gateway", members["gateway"]),
-        _time(members, "at"),
-    )
 
 
 def domain_key(domain: str, app_id: str) -> str:
@@ -138,88 +152,8 @@ def claim_of_key(key: str) -> tuple[str, str] | None:
     return domain, app_id
 
 
-def claim_members(claim: DomainClaim) -> dict[str, Any]:
-    """Return the stored members, without the version."""
-    return {
-        "domain": claim.domain,
-        "app_id": claim.app_id,
-        "token": claim.token,
-        "state": claim.state.value,
-        "mapped": claim.mapped,
-        "since": claim.since,
-        "asked": claim.asked,
-        "proof": None if claim.proof is None else claim.proof.value,
-        "zone": claim.zone,
-        "looks": {
-            cluster: {
-                "at": look.at,
-                "proof": look.proof.value,
-                "verdict": look.finding.verdict.value,
-                "reason": None if look.finding.reason is None else look.finding.reason.value,
-                "seen": look.finding.seen,
-            }
-            for cluster, look in claim.looks
-        },
-        "taken": claim.taken,
-    }
-
-
-def claim_of(members: Mapping[str, Any]) -> DomainClaim:
-    """Parse the result of `claim_members`. Raises ValueError."""
-    check_members(members, _MEMBERS)
-    domain, token, zone = (_text(members, name) for name in ("domain", "token", "zone"))
-    if not is_hostname(domain.removeprefix(WILDCARD)):
-        raise ValueError("domain: must be A-labels in lower case")
-    if token and not (len(token) == 32 and _TOKEN_CHARACTERS.issuperset(token)):
-        raise ValueError("token: must be 32 characters of base32 in lower case, or empty")
-    if type(members["mapped"]) is not bool or type(members["taken"]) is not bool:
-        raise ValueError("mapped, taken: must be true or false")
-    looks = members["looks"]
-    if not isinstance(looks, dict) or len(looks) > MAX_CLUSTERS:
-        raise ValueError(f"looks: must be an object with {MAX_CLUSTERS} clusters at most")
-    proof = members["proof"]
-    return DomainClaim(
-        domain,
-        app_id=check_app_id(members["app_id"]),
-        token=token,
-        state=ClaimState(_text(members, "state")),
-        mapped=members["mapped"],
-        since=_time(members, "since"),
-        asked=_time(members, "asked"),
-        proof=None if proof is None else DomainProof(proof),
-        zone=zone,
-        looks=tuple(
-            sorted((check_id("cluster", name), _look(look)) for name, look in looks.items())
-        ),
-        taken=members["taken"],
-    )
-
-
-def _look(members: object) -> Look:
-    if not isinstance(members, dict):
-        raise ValueError("looks: must hold objects")
-    check_members(members, _LOOK_MEMBERS)
-    reason = members["reason"]
-    finding = ProofFinding(
-        ProofVerdict(_text(members, "verdict")),
-        None if reason is None else ProofFault(reason),
-        _text(members, "seen"),
-    )
-    return Look(_time(members, "at"), DomainProof(_text(members, "proof")), finding)
-
-
-def _text(members: Mapping[str, Any], name: str) -> str:
-    value = members[name]
-    if not isinstance(value, str) or len(value) > MAX_SEEN:
-        raise ValueError(f"{name}: must be text of {MAX_SEEN} characters at most")
-    return value
-
-
-def _time(members: Mapping[str, Any], name: str) -> float:
-    value = members[name]
-    if type(value) not in (int, float) or not 0 <= value < 1 << 40:
-        raise ValueError(f"{name}: must be Unix seconds")
-    return float(value)
+_CLAIM: Final = Codec(DomainClaim)
+_PROBER: Final = Codec(DomainProber)
 
 
 def get_claim(desired: Desired, domain: str, app_id: str) -> DomainClaim | None:
@@ -244,8 +178,8 @@ KINDS: Final = (
         prefix=DOMAINS,
         model=DomainClaim,
         key=lambda claim: domain_key(claim.domain, claim.app_id),
-        read=claim_of,
-        write=claim_members,
+        read=_CLAIM.load,
+        write=_CLAIM.dump,
         describe=lambda name: f"domain {bytes.fromhex(name.partition('.')[0]).decode()}",
         parent=lambda key: f"{APPS}.{key.rpartition('.')[2]}",
         references=lambda _, claim: (app_key(claim.app_id),),
@@ -258,8 +192,8 @@ KINDS: Final = (
         prefix=PROBERS,
         model=DomainProber,
         key=lambda prober: prober_key(prober.cluster, prober.gateway),
-        read=prober_of,
-        write=prober_members,
+        read=_PROBER.load,
+        write=_PROBER.dump,
         versioned=False,
         baseline=True,
     ),

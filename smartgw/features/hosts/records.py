@@ -5,26 +5,28 @@ the token revokes all of them.
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Annotated, Any, Final, Literal
 
-from smartgw.features.hosts.tokens import EnrolmentToken, check_digest
+from pydantic import Field
+
+from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
+from smartgw.control.api.fields import AppId, Id, judged
+from smartgw.features.hosts.tokens import MAX_USES, EnrolmentToken, check_digest
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrolment import Enrolment, check_patterns
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import check_members
 
 TOKENS: Final = "tokens"
 """The first word of their keys."""
-MAX_USES: Final = 400
-"""Hosts that fit into a record."""
 
-_MEMBERS = frozenset(
-    ("v", "token_id", "cluster", "digest", "apps", "uses", "expires", "prefix", "hosts", "ended")
-)
+AppPatterns = Annotated[list[AppId], judged(lambda apps: check_patterns(tuple(apps)))]
+Digest = Annotated[str, judged(check_digest)]
+TokenUses = Annotated[int, Field(ge=1, le=MAX_USES)]
+HostPrefix = Id | Literal[""]
+_PublicKey = Annotated[PublicKey, stored_as(str, load=PublicKey.parse, dump=str)]
 
 
 def token_key(cluster: str, token_id: str) -> str:
@@ -32,50 +34,36 @@ def token_key(cluster: str, token_id: str) -> str:
     return f"{TOKENS}.{cluster}.{token_id}"
 
 
-def token_members(token: EnrolmentToken) -> dict[str, Any]:
-    """Return a token as JSON."""
-    return {
-        "token_id": token.token_id,
-        "cluster": token.cluster,
-        "digest": token.digest,
-        "apps": token.apps,
-        "uses": token.uses,
-        "expires": token.expires,
-        "prefix": token.prefix,
-        "hosts": {host_id: key.text for host_id, key in token.hosts},
-        # So that earlier versions can read all others.
-        **({"ended": token.ended} if token.ephemeral else {}),
-    }
+_TOKEN: Final = Codec(
+    EnrolmentToken,
+    first=("token_id", "cluster"),
+    exclude=("ephemeral",),
+    types={
+        "token_id": Id,
+        "cluster": Id,
+        "digest": Digest,
+        "apps": Annotated[tuple[str, ...], as_tuple(AppPatterns)],
+        "uses": TokenUses,
+        "expires": UnixSeconds,
+        "prefix": HostPrefix,
+        "hosts": Annotated[
+            Any, stored_as(dict[Id, _PublicKey], load=lambda hosts: (*hosts.items(),), dump=dict)
+        ],
+        "ended": Annotated[int, Field(ge=0), OPTIONAL],
+    },
+)
 
 
-def token_of(members: Mapping[str, Any]) -> EnrolmentToken:
-    """Parse the result of `token_members`. Raises ValueError."""
-    ended = members.get("ended")
-    check_members({**members, "ended": ended}, _MEMBERS)
-    apps, uses, expires, hosts = (members[name] for name in ("apps", "uses", "expires", "hosts"))
-    if not isinstance(apps, list) or not isinstance(hosts, dict):
-        raise ValueError("apps: must be a list, and hosts an object")
-    if type(uses) is not int or not 1 <= uses <= MAX_USES:
-        raise ValueError(f"uses: must be 1 to {MAX_USES}")
-    if type(expires) not in (int, float):
-        raise ValueError("expires: must be Unix seconds")
-    if ended is not None and not (type(ended) is int and ended >= 0):
-        raise ValueError("ended: must be a number from 0")
-    prefix = members["prefix"]
-    return EnrolmentToken(
-        token_id=check_id("token id", members["token_id"]),
-        digest=check_digest(members["digest"]),
-        apps=check_patterns(tuple(map(check_app_id, apps))),
-        uses=uses,
-        expires=float(expires),
-        prefix=check_id("prefix", prefix) if prefix != "" else "",
-        cluster=check_id("cluster", members["cluster"]),
-        hosts=tuple(
-            (check_id("host id", one), PublicKey.parse(str(key))) for one, key in hosts.items()
-        ),
-        ephemeral=ended is not None,
-        ended=ended or 0,
-    )
+def _read_token(stored: Mapping[str, Any]) -> EnrolmentToken:
+    # Only ephemeral tokens have the field `ended`, so that earlier versions can read all others.
+    return _TOKEN.load(stored, ephemeral="ended" in stored)
+
+
+def _write_token(token: EnrolmentToken) -> dict[str, Any]:
+    stored = _TOKEN.dump(token, include_defaults=True)
+    if not token.ephemeral:
+        del stored["ended"]
+    return stored
 
 
 DRAINS: Final = "drains"
@@ -86,23 +74,16 @@ MAX_DRAINS: Final = 10_000
 class HostDrain:
     """An operator has drained this host, so the gateways of its cluster send it no new callers."""
 
-    cluster: str
-    host_id: str
+    cluster: Id
+    host_id: Id
 
     @property
     def key(self) -> str:
         return f"{DRAINS}.{self.cluster}.{self.host_id}"
 
 
-def read_drain(fields: Mapping[str, Any]) -> HostDrain:
-    """Parse a stored drain. Raises ValueError."""
-    check_members(fields, frozenset(("v", "cluster", "host_id")))
-    return HostDrain(check_id("cluster", fields["cluster"]), check_id("host id", fields["host_id"]))
-
-
 ENROLMENTS: Final = "enrolments"
 MAX_PATTERNS: Final = 1_000
-_ENROLMENT_MEMBERS = frozenset(("v", "host_id", "key", "cluster", "apps", "expires"))
 
 
 def enrolment_key(cluster: str, host_id: str) -> str:
@@ -110,39 +91,19 @@ def enrolment_key(cluster: str, host_id: str) -> str:
     return f"{ENROLMENTS}.{cluster}.{host_id}"
 
 
-def read_enrolment(members: Mapping[str, object]) -> Enrolment:
-    """Parse a stored enrollment. Raises ValueError."""
-    check_members(members, _ENROLMENT_MEMBERS)
-    key, expires = members["key"], members["expires"]
-    if expires is not None and type(expires) not in (int, float):
-        raise ValueError("expires: must be Unix seconds, or null")
-    return Enrolment(
-        host_id=check_id("host id", members["host_id"]),
-        key=PublicKey.parse(str(key)),
-        cluster=check_id("cluster", members["cluster"]),
-        apps=check_patterns(tuple(map(check_app_id, read_texts(members, "apps", MAX_PATTERNS)))),
-        expires=None if expires is None else float(cast("float", expires)),
-    )
-
-
-def read_texts(members: Mapping[str, object], name: str, most: int) -> tuple[str, ...]:
-    """Return a field that lists strings. Raises ValueError."""
-    values = members[name]
-    if not isinstance(values, list) or len(values) > most:
-        raise ValueError(f"{name}: must be a list of at most {most}")
-    if not set(map(type, values)) <= {str}:
-        raise ValueError(f"{name}: must be a list of strings")
-    return tuple(values)
-
-
-def _enrolment_members(enrolment: Enrolment) -> dict[str, Any]:
-    return {
-        "host_id": enrolment.host_id,
-        "key": enrolment.key.text,
-        "cluster": enrolment.cluster,
-        "apps": enrolment.apps,
-        "expires": enrolment.expires,
-    }
+_ENROLMENT: Final = Codec(
+    Enrolment,
+    types={
+        "host_id": Id,
+        "key": _PublicKey,
+        "cluster": Id,
+        "apps": Annotated[
+            tuple[str, ...], as_tuple(Annotated[AppPatterns, Field(max_length=MAX_PATTERNS)])
+        ],
+        "expires": UnixSeconds | None,
+    },
+)
+_DRAIN: Final = Codec(HostDrain)
 
 
 def drained_hosts(desired: Desired) -> list[HostDrain]:
@@ -155,8 +116,8 @@ KINDS: Final = (
         prefix=ENROLMENTS,
         model=Enrolment,
         key=lambda enrolment: enrolment_key(enrolment.cluster, enrolment.host_id),
-        read=read_enrolment,
-        write=_enrolment_members,
+        read=_ENROLMENT.load,
+        write=_ENROLMENT.dump,
         describe=lambda name: (
             f"enrolment {name}" if name.count(".") == 1 else f"{ENROLMENTS}.{name}"
         ),
@@ -167,8 +128,8 @@ KINDS: Final = (
         prefix=TOKENS,
         model=EnrolmentToken,
         key=lambda token: token_key(token.cluster, token.token_id),
-        read=token_of,
-        write=token_members,
+        read=_read_token,
+        write=_write_token,
         describe="enrolment token {}".format,
         listed=lambda _: True,
     ),
@@ -176,8 +137,8 @@ KINDS: Final = (
         prefix=DRAINS,
         model=HostDrain,
         key=attrgetter("key"),
-        read=read_drain,
-        write=asdict,
+        read=_DRAIN.load,
+        write=_DRAIN.dump,
         describe="drain of host {}".format,
         listed=lambda _: True,
     ),

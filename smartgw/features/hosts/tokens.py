@@ -16,6 +16,8 @@ from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tunnel.opening import parse_keys
 
 SECRET_BYTES: Final = 32
+MAX_USES: Final = 400
+"""The number of hosts that fit into the record of a token."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _PREFIX: Final = "smartgw-join:"

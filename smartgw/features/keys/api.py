@@ -37,24 +37,21 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named, unknown
-from smartgw.features.apps.records import check_label_key, check_label_value
+from smartgw.features.apps.records import Labels
 from smartgw.features.apps.terms import Units
-from smartgw.features.hosts.api.models import AppPattern
 from smartgw.features.keys.records import (
     KEYS,
-    MAX_APPS,
     MAX_GROUPS,
-    MAX_SCOPES,
+    KeyPatterns,
+    Scopes,
     check_key_id,
     key_key,
 )
 from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, digest_of, make_text
-from smartgw.proxy.auth.scopes import MAX_SCOPE, read_scope
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
-from smartgw_hosts.protocol.enrolment import check_patterns
 
 OVERLAP_SECONDS: Final = 86_400
 MAX_OVERLAP: Final = 30 * 86_400
@@ -63,10 +60,7 @@ LISTED_SECONDS: Final = 30 * 86_400.0
 _AT_ONCE: Final = 20
 _SCAN_SECONDS: Final = 600.0
 """The interval between searches for old revoked keys, each of which reads all records."""
-_LAST_MOMENT: Final = 253_402_300_799.0
 
-_Patterns = Annotated[list[AppPattern], judged(lambda some: check_patterns(tuple(some)))]
-_Scope = Annotated[str, Field(max_length=MAX_SCOPE), judged(read_scope)]
 _KeyId = Annotated[str, Field(examples=["k3v9x0q2m7ab"])]
 
 
@@ -80,22 +74,19 @@ class KeyBudget(Model):
 class KeyWrite(Model):
     """What an API key opens."""
 
-    apps: _Patterns = Field(
+    apps: KeyPatterns = Field(
         min_length=1,
-        max_length=MAX_APPS,
         examples=[["chat", "team-*"]],
         description="Apps that it opens; `*` stands for any characters.",
     )
-    scopes: list[_Scope] = Field(
+    scopes: Scopes = Field(
         default=["* /*"],
         min_length=1,
-        max_length=MAX_SCOPES,
         examples=[["GET,POST /v1/*"]],
         description="Methods and paths that it may use; `/x/*` is all below `/x/`.",
     )
-    models: _Patterns = Field(
+    models: KeyPatterns = Field(
         default=["*"],
-        max_length=MAX_APPS,
         examples=[["small-*"]],
         description="Models that it may ask for.",
     )
@@ -112,10 +103,7 @@ class KeyWrite(Model):
         json_schema_extra={"format": "date-time"},
         description="When it ends, with an offset; null for never.",
     )
-    labels: dict[
-        Annotated[str, judged(check_label_key)],
-        Annotated[str, Field(max_length=256), judged(check_label_value)],
-    ] = Field(default={}, max_length=64, examples=[{"team": "blue"}])
+    labels: Labels = Field(default={}, examples=[{"team": "blue"}])
     tenant: Id = Field(
         default=DEFAULT_TENANT, description="It opens apps of this tenant only.", examples=["acme"]
     )
@@ -397,15 +385,11 @@ def _key_json(desired: Desired, stored: Stored) -> dict[str, Any]:
         "models": list(key.models),
         "groups": list(key.groups),
         "budget": None if budget is None else {"caller": budget.caller, "day": budget.day},
-        "expires": _moment(key.expires),
+        "expires": None if key.expires is None else rfc3339(key.expires),
         "labels": dict(key.labels),
         "tenant": key.tenant,
-        "rotating_until": _moment(None if key.before is None else key.before[1]),
-        "revoked_at": _moment(key.revoked),
+        "rotating_until": None if key.before is None else rfc3339(key.before[1]),
+        "revoked_at": None if key.revoked is None else rfc3339(key.revoked),
         "etag": etag_of(stored),
         "updated_at": updated_at(stored),
     }
-
-
-def _moment(seconds: float | None) -> str | None:
-    return None if seconds is None else rfc3339(min(max(seconds, 0.0), _LAST_MOMENT))

@@ -1,19 +1,22 @@
 """The registrations of remote gateways (contract 16.9)."""
 
 import hmac
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from operator import attrgetter
-from typing import Any, Final
+from typing import Annotated, Final
 
-from smartgw.features.tenants.records import check_fields, read_ids, read_number, read_text
+from pydantic import Field
+
+from smartgw.base.codec import Codec
+from smartgw.control.api.fields import Id, Writable
 from smartgw.state.kinds import Kind
-from smartgw_hosts.protocol.ids import check_id
 
 GATEWAYS: Final = "gateways"
 ROTATION_SECONDS: Final = 86_400
-DIGEST_PATTERN: Final = "[0-9a-f]{64}"
+MAX_TENANTS: Final = 100
+
+_Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,12 +30,19 @@ class GatewayApart:
         cert_sha256: that of the client certificate which it must show, or None.
     """
 
-    gateway: str
-    tenants: tuple[str, ...]
-    digest: str
-    before: str | None = None
-    until: int = 0
-    cert_sha256: str | None = None
+    gateway: Id
+    tenants: Annotated[
+        tuple[Id, ...],
+        Field(max_length=MAX_TENANTS),
+        Writable(list[Id], min_length=1, max_length=MAX_TENANTS, examples=[["acme"]]),
+    ]
+    digest: _Digest
+    before: _Digest | None = None
+    until: Annotated[int, Field(ge=0, lt=1 << 37)] = 0
+    cert_sha256: Annotated[
+        _Digest | None,
+        Writable(description="SHA-256 of its client certificate in DER, as hex digits."),
+    ] = None
 
     @property
     def key(self) -> str:
@@ -60,21 +70,7 @@ def gateway_key(gateway: str) -> str:
     return f"{GATEWAYS}.{gateway}"
 
 
-def read_gateway(members: Mapping[str, Any]) -> GatewayApart:
-    """Parse the stored members of a gateway apart. Raises ValueError."""
-    check_fields(members, GatewayApart)
-    before, certificate = (
-        None if members[name] is None else read_text(members, name, DIGEST_PATTERN)
-        for name in ("before", "cert_sha256")
-    )
-    return GatewayApart(
-        gateway=check_id("gateway id", members["gateway"]),
-        tenants=read_ids(members, "tenants"),
-        digest=read_text(members, "digest", DIGEST_PATTERN),
-        before=before,
-        until=read_number(members, "until", range(1 << 37)),
-        cert_sha256=certificate,
-    )
+_GATEWAY: Final = Codec(GatewayApart)
 
 
 KINDS: Final = (
@@ -82,8 +78,8 @@ KINDS: Final = (
         prefix=GATEWAYS,
         model=GatewayApart,
         key=attrgetter("key"),
-        read=read_gateway,
-        write=asdict,
+        read=_GATEWAY.load,
+        write=_GATEWAY.dump,
         describe="gateway {}".format,
         tenants=lambda gateway: gateway.tenants,
     ),

@@ -19,7 +19,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.commands.host import join
 from smartgw.commands.main import main
 from smartgw.features.apps.api.models import AppWrite
-from smartgw.features.apps.cli import apps
+from smartgw.features.apps.cli.options import MEMBERS
 from smartgw_hosts.ownership.formula import owner
 from smartgw_hosts.protocol import enrolment
 from tests.support.demo import Demo
@@ -124,7 +124,7 @@ def test_what_was_decided_about_the_app_stays(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.30: of an app that is registered already only a limit that nobody chose is another one."""
-    assert set(apps.MEMBERS) == set(AppWrite.model_fields)
+    assert set(MEMBERS) == set(AppWrite.model_fields)
     name = name_owned_by("east", "decided")
     there = ["--dir", str(demo.folder), "--json"]
     decided = ["--sticky", "cookie", "--deadline", "300", "--labels", "tier=gold"]
@@ -134,8 +134,8 @@ def test_what_was_decided_about_the_app_stays(
         assert running.url(), running.log
     assert main(["apps", "show", name, *there]) == 0
     after = json.loads(capsys.readouterr().out)
-    assert {member: after[member] for member in apps.MEMBERS} == {
-        **{member: before[member] for member in apps.MEMBERS},
+    assert {member: after[member] for member in MEMBERS} == {
+        **{member: before[member] for member in MEMBERS},
         "limit": 6000,
     }
 

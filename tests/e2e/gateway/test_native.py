@@ -76,15 +76,17 @@ def test_the_compiled_data_path_is_made_and_used() -> None:
 _TO_A_WORKER = """
 from smartgw import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.access_policy import read_budget, read_terms
+
+from smartgw.features.apps.terms import read_terms
 from smartgw.proxy.worker.messages import Frames, encode
+from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.policy import AppPolicy
 
 callers = [{"issuer": "staff", "role": "reader"}]
 catalogue = {"models": {"small": [{"id": "one", "app": "shop"}]}}
 sent = {
     "policy": AppPolicy(terms=read_terms({"callers": callers, "catalogue": catalogue})),
-    "key": ApiKey("key", "digest", (), budget=read_budget({"day": 5})),
+    "key": ApiKey("key", "digest", (), budget=UnitBudgets(day=5)),
 }
 assert Frames().feed(encode(sent)) == [sent]
 """

@@ -15,7 +15,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials
 from smartgw.control.api.operator import Operator
 from smartgw.features.apps.queries import get_rules
-from smartgw.routing.access_policy import write_terms
+from smartgw.features.apps.terms import write_terms
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 from tests.support.api import issuer as issuing

@@ -116,9 +116,7 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
 
     defaults = await settings_after()
     settings = LlmForm.model_fields.keys()
-    assert LLM_OPTIONS.keys() == settings, (
-        "add the setting to smartgw/features/apps/cli/llm_options.py"
-    )
+    assert LLM_OPTIONS.keys() == settings, "add the setting to smartgw/features/apps/cli/options.py"
     expected = dict(defaults)
     resets: list[str] = []
     for name, (values, stored) in LLM_OPTIONS.items():

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from smartgw.features.apps.terms import read_terms
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_operation
@@ -19,7 +20,7 @@ from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.meter import check_of
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
-from smartgw.routing.access_policy import read_budget, read_terms, read_weights
+from smartgw.routing.access_policy import UnitBudgets
 from tests.support.cases.domains import Outcome, lines
 from tests.support.lua_limiter import Script
 from tests.support.servers import Valkey
@@ -54,7 +55,7 @@ def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
     assert terms.llm is not None
     call = FORMATS[f"/v1/{case['operation']}".encode()]
     body = HeldBody(layout=call.layout)
-    most = read_budget(case["budget"]).smallest
+    most = UnitBudgets(**case["budget"]).smallest
     try:
         for start in range(0, len(data), step):
             body.feed(data[start : start + step])
@@ -95,8 +96,11 @@ def answered(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
     ended = answer["end"] == "whole"
     if ended:
         client += reader.finish()
-    weights, reserved = read_weights(case["weights"]), case["reserved"]
-    settled = settle(reader, weights, reserved, answer["status"], whole=ended)
+    terms = read_terms({"protocol": "llm", "llm": {"weights": case["weights"]}})
+    assert terms is not None
+    assert terms.llm is not None
+    reserved = case["reserved"]
+    settled = settle(reader, terms.llm.weights, reserved, answer["status"], whole=ended)
     got: dict[str, Any] = {"cost": settled.units}
     if (tokens := settled.tokens) is not None:
         got |= {"input": tokens.input, "cached": tokens.cached, "output": tokens.output}

@@ -14,9 +14,9 @@ from typing import Any, cast
 from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
+from smartgw.features.apps.terms import read_terms
 from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
-from smartgw.routing.access_policy import read_terms
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange

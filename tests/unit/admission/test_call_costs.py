@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.terms import read_terms
 from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_rewritten
 from smartgw.features.metering.data.plan import CallPlan, plan
 from smartgw.features.metering.data.usage import UsageReader, settle
-from smartgw.routing.access_policy import LlmTerms, TokenWeights, read_terms
+from smartgw.routing.access_policy import LlmTerms, TokenWeights
 
 CHAT = "chat/completions"
 BASE64 = "QUJD" * 25_000

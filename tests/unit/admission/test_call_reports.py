@@ -2,6 +2,7 @@
 
 import csv
 import pickle
+from dataclasses import replace
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any, cast
@@ -19,6 +20,7 @@ from smartgw.base.telemetry.model_counts import (
     labels_of,
 )
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.features.apps.terms import read_terms, write_terms
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.call_reports import (
     MAX_NAMES_PER_CALLER,
@@ -31,7 +33,6 @@ from smartgw.features.metering.data.usage import UsageReader
 from smartgw.features.metering.report import UsageReport, csv_line
 from smartgw.features.metering.usage import UsageKey, UsageSums
 from smartgw.proxy.worker.messages import Report, encode
-from smartgw.routing.access_policy import override_llm, read_terms, write_terms
 from smartgw.routing.model_prices import COST_SCALE
 from smartgw.transport.exchange import Exchange
 
@@ -56,10 +57,14 @@ def report(
     """Report a stream that starts at 10 s, has its first token at 12 s and ends at 13 s."""
     terms = read_terms({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
     assert terms is not None
+    deployment = {"id": "gpu", "app": "llama", "llm": overrides or {}}
+    catalog = read_terms({"catalogue": {"models": {"m": [deployment]}}})
+    assert catalog is not None
+    assert catalog.catalogue is not None
     chat = FORMATS[b"/v1/chat/completions"]
     call = MeteredCall(terms, chat, None)
     assert terms.llm is not None
-    call.llm = override_llm(terms.llm, overrides or {})
+    call.llm = replace(terms.llm, **catalog.catalogue.models["m"][0].overrides)
     call.model = model
     call.attempts = 1
     call.usage = UsageReader(chat, streamed=True, clock=lambda: 12.0)

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from smartgw.features.apps.records import app_key, register
-from smartgw.routing.access_policy import LLM_BUDGETS, AppTerms, IssuerRule, read_terms, write_terms
+from smartgw.features.apps.terms import read_terms, write_terms
+from smartgw.routing.access_policy import LLM_BUDGETS, AppTerms, IssuerRule
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.state.kinds import Unreadable, decode, encode, key_of
 
@@ -38,7 +39,7 @@ def test_models_have_budgets_and_longer_deadlines() -> None:
     terms = read_terms({"protocol": "llm"})
     assert terms is not None
     assert (terms.budget, terms.max_body) == (LLM_BUDGETS, 32 << 20)
-    policy = register(app_id="chat", gap=5, terms=terms).policy
+    policy = register(app_id="chat", deadlines={"gap": 5}, terms=terms).policy
     assert (policy.head, policy.gap) == (600, 5)
 
 

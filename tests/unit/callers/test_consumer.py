@@ -8,9 +8,10 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.features.apps.records import register
+from smartgw.features.apps.terms import read_terms
 from smartgw.features.certificates.sites import TenantSites
 from smartgw.proxy.auth.jwt import Caller, Role, consumer_of
-from smartgw.routing.access_policy import OPEN, read_terms
+from smartgw.routing.access_policy import OPEN
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, is_for
 from smartgw.state.desired import Desired, Draft, KeyValueEntry
 from smartgw.state.kinds import encode, key_of

@@ -8,17 +8,12 @@ from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.outcomes import OF_REASON, totals
 from smartgw.features.apps.records import app_key, register
+from smartgw.features.apps.terms import read_terms, write_terms
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import requested_model
-from smartgw.routing.access_policy import AppProtocol, read_terms, write_terms
-from smartgw.routing.model_catalogue import (
-    Deployment,
-    Standing,
-    candidates,
-    read_catalogue,
-    write_catalogue,
-)
+from smartgw.routing.access_policy import AppProtocol
+from smartgw.routing.model_catalogue import Deployment, Standing, candidates
 from smartgw.state.kinds import decode, encode
 
 MODELS: dict[str, Any] = {
@@ -39,7 +34,7 @@ def test_a_record_has_the_catalogue() -> None:
     assert decode(app_key("acme"), encode(app)) == app
     written = write_terms(terms)["catalogue"]
     assert written == {"models": MODELS, "default": "llama-3"}
-    assert write_catalogue(read_catalogue(written)) == written
+    assert write_terms(read_terms({"catalogue": written}))["catalogue"] == written
 
 
 @pytest.mark.parametrize(
@@ -47,19 +42,20 @@ def test_a_record_has_the_catalogue() -> None:
     [
         ([], ": "),
         ({"models": {"a\n": []}}, "control characters"),
-        ({"models": {"a/b": [{"id": "x y", "app": "llama"}]}}, "/models/a~1b/0/id: "),
-        ({"models": {"a": [{"id": "x", "app": "llama", "weight": -1}]}}, "/models/a/0/weight: "),
+        ({"models": {"a/b": [{"id": "x y", "app": "llama"}]}}, "models: a/b: 0: id: "),
+        ({"models": {"a/b": [{"id": "x", "app": "a\n"}]}}, "/models/a~1b/0/app: "),
+        ({"models": {"a": [{"id": "x", "app": "llama", "weight": -1}]}}, "models: a: 0: weight: "),
         ({"models": {"a": [{"id": "x", "app": "1"}, {"id": "x", "app": "2"}]}}, "same id"),
         ({"models": {}, "default": "a"}, "/default: is none of the models"),
         ({"models": {}, "fallback_on": {"a": [500]}}, "/fallback_on/a: is not one of the models"),
-        ({"models": {"a": []}, "fallback_on": {"a": [504]}}, "only 500 and 502"),
-        ({"models": {}, "model": "a"}, "/model: is unknown"),
+        ({"models": {"a": []}, "fallback_on": {"a": [504]}}, "fallback_on: a: 0: .* 500 or 502"),
+        ({"models": {}, "model": "a"}, "model: Extra inputs are not permitted"),
     ],
 )
 def test_a_catalogue_is_read_strictly(value: object, fault: str) -> None:
     """13.14: what cannot be understood is refused, with its place."""
     with pytest.raises(ValueError, match=fault):
-        read_catalogue(value)
+        read_terms({"catalogue": value})
 
 
 def test_priority_comes_before_locality_and_weight() -> None:
@@ -86,14 +82,15 @@ def test_priority_comes_before_locality_and_weight() -> None:
 @pytest.mark.parametrize(
     ("llm", "fault"),
     [
-        ({"output": 0}, "must be a whole number"),
-        ({"temperature": 1}, "must be an object, of"),
-        ({"paths": {}}, "applies to the whole catalog"),
+        ({"output": 0}, "models: m: 0: llm: output: .* greater than or equal to 1"),
+        ({"temperature": 1}, "models: m: 0: llm: temperature: Extra inputs"),
+        ({"paths": {}}, "models: m: 0: llm: paths: Extra inputs"),
+        ({"bytes_per_token": 0}, 'model "m", deployment "gpu": .* more than 0'),
     ],
 )
 def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:
     models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
-    with pytest.raises(ValueError, match=f'model "m", deployment "gpu": .*{fault}'):
+    with pytest.raises(ValueError, match=f"^catalogue: {fault}"):
         read_terms({"catalogue": {"models": models}})
 
 

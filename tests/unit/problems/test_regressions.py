@@ -17,7 +17,7 @@ from smartgw.control.health.root_cause import judge
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_records import PLATFORM, rules_key
-from smartgw.routing.access_policy import read_terms
+from smartgw.features.apps.terms import read_terms
 from smartgw.state.desired import Desired
 from tests.support.reported_errors import GATEWAY
 

@@ -18,6 +18,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
+from smartgw.features.apps.terms import read_terms
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.tokens import EnrolmentToken, digest_of
@@ -28,7 +29,7 @@ from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
 from smartgw.features.tunnels.verified_hosts import HostClaim
 from smartgw.features.tunnels.verifier import HostVerifier
-from smartgw.routing.access_policy import AppTerms, read_terms
+from smartgw.routing.access_policy import AppTerms
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
     RETURN_SECONDS,

@@ -25,7 +25,7 @@ SHOP = register(
     limit=50,
     labels={"team": "checkout", "a/b": ""},
 )
-SLOW = register(app_id="slow", head=300)
+SLOW = register(app_id="slow", deadlines={"head": 300})
 ENROLMENT = Enrolment("shop-1", KEY, "eu-1", ("shop", "shop-*"), 1_900_000_000.0)
 ENROLMENT_KEY = enrolment_key("eu-1", "shop-1")
 

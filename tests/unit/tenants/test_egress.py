@@ -7,7 +7,7 @@ import pytest
 from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rule_records import RulesHead
-from smartgw.features.tenants.records import Tenant, read_networks
+from smartgw.features.tenants.records import TENANT_CODEC, Tenant
 from smartgw.routing.rules.egress import is_from_tenant, tenant_refusal, tenant_via
 from smartgw.routing.table import AppUpdate
 from smartgw.state.desired import Desired
@@ -58,8 +58,8 @@ def test_only_the_same_installation_rejects_the_marker() -> None:
     "value", [["10.0.0.1/8"], ["example.com"], [7], "10.0.0.0/8", ["::1"] * 65]
 )
 def test_invalid_networks(value: object) -> None:
-    with pytest.raises(ValueError, match="must be"):
-        read_networks(value)
+    with pytest.raises(ValueError, match=r"^networks: "):
+        TENANT_CODEC.load(TENANT_CODEC.dump(Tenant("acme")) | {"networks": value})
 
 
 def test_changing_networks_updates_only_the_apps_of_that_tenant() -> None:

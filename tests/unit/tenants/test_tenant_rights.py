@@ -15,6 +15,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.api.rights import allow, tenant_named
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.apps.rule_records import PLATFORM, RulesHead, rules_key
+from smartgw.features.apps.terms import read_terms
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.api.rights import authorise, sees_past
 from smartgw.features.changes.history import PastRecord
@@ -27,7 +28,6 @@ from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.routing.access_policy import read_terms
 from smartgw.state.desired import Desired
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 

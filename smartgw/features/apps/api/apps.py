@@ -21,8 +21,9 @@ from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
 from smartgw.control.api.rights import tenant_named
 from smartgw.features.apps.api.models import AppResource, Apps, AppsPage, AppWrite
 from smartgw.features.apps.queries import app_names, is_internal_app
-from smartgw.features.apps.records import APPS, App, app_key, register
+from smartgw.features.apps.records import APP_CODEC, APPS, App, app_key, register
 from smartgw.features.apps.rule_records import RULE_PARTS, rules_key, rules_part_key
+from smartgw.features.apps.terms import TERMS, parse_terms, write_terms
 from smartgw.features.hosts.api.models import (
     EnrolmentResource,
     Enrolments,
@@ -34,16 +35,12 @@ from smartgw.features.hosts.api.models import (
 )
 from smartgw.features.hosts.records import ENROLMENTS, TOKENS, enrolment_key, token_key
 from smartgw.features.hosts.tokens import EnrolmentToken
-from smartgw.routing.access_policy import read_terms, write_terms
-from smartgw.routing.policy import write_sticky
 from smartgw.state.desired import Desired, StateChange, Stored
 from smartgw.state.interface import DurableState
 from smartgw_hosts.protocol.enrolment import Enrolment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
-_LAST_MOMENT = 253_402_300_799.0
-"""The last second of the year 9999, in Unix seconds."""
 _AWAY = ResponseSpec(
     503, "The state is not known, or the change cannot be stored now.", models.Error
 )
@@ -282,18 +279,7 @@ class Control:
         label, hostnames = app_names(desired, app)
         below = () if label is None else (f"{label}.{base}" for base in self._base_domains())
         return {
-            "app_id": app.app_id,
-            "label": app.label,
-            "hostnames": list(app.hostnames),
-            "state": app.state.value,
-            "origins": list(app.origins),
-            "own_cors": app.own_cors,
-            "limit": app.limit,
-            "labels": dict(app.labels),
-            "deadlines": {"head": app.head, "gap": app.gap},
-            "sticky": write_sticky(app.sticky),
-            "plain_http": app.plain_http,
-            "tenant": app.tenant,
+            **APP_CODEC.dump(app, include_defaults=True),
             **write_terms(app.terms),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*below, *hostnames],
@@ -371,7 +357,7 @@ class Control:
             "cluster": token.cluster,
             "apps": list(token.apps),
             "uses": token.uses,
-            "expires": rfc3339(min(max(token.expires, 0.0), _LAST_MOMENT)),
+            "expires": rfc3339(token.expires),
             "prefix": token.prefix,
             "ephemeral": token.ephemeral,
             "hosts": [host_id for host_id, _ in token.hosts],
@@ -385,28 +371,12 @@ class Control:
 
 def app_of(app_id: str, wanted: AppWrite) -> App:
     """Return the record of an app. Raises BadBody."""
-    sticky = wanted.sticky
     try:
-        terms = read_terms(wanted.model_dump(exclude_unset=True))
+        terms = parse_terms(wanted)
     except ValueError as error:
         member, _, text = str(error).partition(": ")
         raise BadBody((f"/{member}", text)) from None
-    return register(
-        app_id=app_id,
-        label=wanted.label,
-        hostnames=wanted.hostnames,
-        state=wanted.state,
-        origins=wanted.origins,
-        own_cors=wanted.own_cors,
-        limit=wanted.limit,
-        labels=wanted.labels,
-        head=wanted.deadlines.head,
-        gap=wanted.deadlines.gap,
-        sticky=sticky.model_dump() if isinstance(sticky, models.Model) else sticky,
-        plain_http=wanted.plain_http,
-        tenant=wanted.tenant,
-        terms=terms,
-    )
+    return register(app_id=app_id, terms=terms, **wanted.model_dump(exclude={*TERMS}))
 
 
 def enrolment_of(cluster: str, host_id: str, wanted: EnrolmentWrite) -> Enrolment:
@@ -446,10 +416,7 @@ def _enrolment_json(desired: Desired, stored: Stored) -> dict[str, Any]:
         "key": enrolment.key.text,
         "key_id": enrolment.key.key_id,
         "apps": list(enrolment.apps),
-        # Another version may have stored a time later than RFC 3339 can express.
-        "expires": None
-        if enrolment.expires is None
-        else rfc3339(min(max(enrolment.expires, 0.0), _LAST_MOMENT)),
+        "expires": None if enrolment.expires is None else rfc3339(enrolment.expires),
         "etag": etag_of(stored),
         "updated_at": updated_at(stored),
     }

@@ -2,8 +2,7 @@
 
 import argparse
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final
+from typing import Any
 from urllib.parse import quote
 
 from smartgw.base.rights import DEFAULT_TENANT
@@ -27,10 +26,8 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import beside, listing, plural, tell
 from smartgw.cli.parser import argument
 from smartgw.cli.wait import WAIT, conclude, patient
-from smartgw.features.apps.cli.llm_options import LLM_ARGUMENTS, llm_changes
+from smartgw.features.apps.cli.options import MEMBERS, OPTIONS, STATES, changed_fields
 from smartgw.features.tenants.cli.tenants import suspended_tenants
-from smartgw.routing.access_policy import TERMS, read_callers
-from smartgw.routing.policy import read_sticky
 
 HELP = "register apps; suspend, retire, list and change them"
 EXAMPLES = f"""\
@@ -55,21 +52,6 @@ examples:
   smartgw apps delete shop
 """
 _STATES = {"suspend": "suspended", "resume": "active", "retire": "retired"}
-MEMBERS: Final = (
-    "label",
-    "hostnames",
-    "state",
-    "origins",
-    "own_cors",
-    "limit",
-    "labels",
-    "deadlines",
-    "sticky",
-    "plain_http",
-    "tenant",
-    *TERMS,
-)
-"""What can be written of an app: whoever changes one of these writes the others back."""
 
 
 ARGUMENTS = GATEWAY
@@ -200,13 +182,9 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
             raise CommandError(
                 f"no app {args.app} is registered{meant or f'; smartgw apps set {args.app}'}"
             )
-        wanted = _named(args)
         if args.action == "set":
-            told = {"head": args.deadline, "gap": args.gap}
-            seconds = {name: value or None for name, value in told.items() if value is not None}
-            wanted["deadlines"] = before.get("deadlines", {}) | seconds
-            wanted |= llm_changes(args, {**before, **wanted})
-        return wanted
+            return changed_fields(OPTIONS, args, before)
+        return {"state": _STATES[args.action]}
 
     answer = change(gateways, args.app, changed, query)
     if answer.status == 404 and answer.detail("reason") == "unknown_app":
@@ -222,104 +200,11 @@ def _change(gateways: Sequence[ApiEndpoint], query: str, args: argparse.Namespac
     return conclude(args, app, [summary, *_suspension_notes(gateways, app)])
 
 
-def _named(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the members that the options set."""
-    if args.action in _STATES:
-        return {"state": _STATES[args.action]}
-    found = {
-        name: value
-        for name in ("hostnames", "origins", "state", "callers", "exposure", "protocol")
-        if (value := getattr(args, name)) is not None
-    }
-    for name in ("label", "tenant"):
-        if (said := getattr(args, name)) is not None:
-            found[name] = said or None
-    for name in ("own_cors", "plain_http"):
-        if (said := getattr(args, name)) is not None:
-            found[name] = said == "yes"
-    if args.limit is not None:
-        found["limit"] = args.limit or None
-    if args.labels is not None:
-        found["labels"] = dict(args.labels)
-    if args.sticky is not None:
-        found["sticky"] = args.sticky or None
-    if args.budget is not None:
-        found["budget"] = dict(args.budget) or None
-    if args.protocol in ("http", "v2"):
-        found["llm"] = None
-    if args.max_body is not None:
-        found["max_body"] = args.max_body or None
-    return found
-
-
-def _limit(text: str, most: int = 1_000_000) -> int:
-    """Parse a limit. 0 stands for the gateway's default."""
-    if text == "default":
-        return 0
-    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= most):
-        raise argparse.ArgumentTypeError(f'{text!r} is neither 1 to {most} nor "default"')
-    return int(text)
-
-
-def _sticky(text: str) -> str | dict[str, str]:
-    """Return the setting in the form of the API, "" for off."""
-    by, colon, name = text.partition(":")
-    value: str | dict[str, str] = {by: name} if colon else text
-    if text == "off":
-        return ""
-    try:
-        read_sticky(value)
-    except ValueError:
-        some = "cookie, cookie:NAME, header:NAME, address or off"
-        raise argparse.ArgumentTypeError(f"{text!r} is none of {some}") from None
-    return value
-
-
-def _pair(text: str) -> tuple[str, str]:
-    key, equals, value = text.partition("=")
-    if not equals:
-        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
-    return key, value
-
-
-def _caller(text: str) -> str | dict[str, str]:
-    by, colon, rest = text.partition(":")
-    name, _, issuer = rest.rpartition("@")
-    value = {"issuer": issuer, by: name} if colon else text
-    try:
-        read_callers([value])
-    except ValueError:
-        some = "anyone, keys, sessions, role:ROLE@ISSUER or subject:SUBJECT@ISSUER"
-        raise argparse.ArgumentTypeError(f"{text!r} is none of {some}") from None
-    return value
-
-
-def _units(text: str) -> tuple[str, int]:
-    name, units = _pair(text)
-    if name not in ("app", "caller", "day"):
-        raise argparse.ArgumentTypeError(f"{text!r} is none of app=N, caller=N and day=N")
-    return name, _limit(units, 1_000_000_000)
-
-
-CALLERS = argument(
-    "--callers",
-    nargs="+",
-    metavar="WHO",
-    type=_caller,
-    help="who may call it: anyone, keys, sessions, role:ROLE@ISSUER, subject:SUBJECT@ISSUER",
-)
-BUDGET = argument(
-    "--budget",
-    nargs="*",
-    metavar="OF=UNITS",
-    type=_units,
-    help="of app, caller and day; none for the default",
-)
 _APP = argument("app", metavar="APP", help="the app's id")
 ACTIONS = {
     "list": action(
         "the registered apps",
-        argument("--state", choices=tuple(_STATES.values()), help="only those in it"),
+        argument("--state", choices=STATES, help="only those in it"),
     ),
     "show": action("one app, its traffic and what went wrong", _APP),
     "suspend": action("answer 503 app_suspended for it", _APP, *WAIT),
@@ -330,63 +215,6 @@ ACTIONS = {
         "register an app, or change it",
         _APP,
         *WAIT,
-        argument("--label", help='its label below the base domains; "" for the default'),
-        argument("--hostnames", nargs="*", metavar="NAME", help="exact hostnames besides"),
-        argument(
-            "--origins",
-            nargs="*",
-            metavar="ORIGIN",
-            help="origins whose pages may read its answers",
-        ),
-        argument("--own-cors", choices=("yes", "no"), help="whether it does its own CORS"),
-        argument(
-            "--limit", metavar="N", type=_limit, help='requests of one caller in 60 s, or "default"'
-        ),
-        argument(
-            "--deadline",
-            metavar="SECONDS",
-            type=partial(_limit, most=3_600),
-            help='to the answer\'s head, or "default"',
-        ),
-        argument(
-            "--gap",
-            metavar="SECONDS",
-            type=partial(_limit, most=3_600),
-            help='between parts of an answer, or "default"',
-        ),
-        argument(
-            "--labels",
-            nargs="*",
-            metavar="KEY=VALUE",
-            type=_pair,
-            help="of your own; decide nothing",
-        ),
-        argument(
-            "--sticky",
-            metavar="BY",
-            type=_sticky,
-            help="by what callers keep their host: cookie, cookie:NAME (the app's own), "
-            "header:NAME, address, or off",
-        ),
-        argument(
-            "--plain-http", choices=("yes", "no"), help="whether it is served over plain HTTP, too"
-        ),
-        CALLERS,
-        argument(
-            "--exposure",
-            choices=("auto", "public", "internal"),
-            help="internal: at listen.trusted only; auto: internal if a catalog deploys the app",
-        ),
-        argument("--protocol", choices=("http", "v2", "llm"), help="what it speaks above HTTP"),
-        BUDGET,
-        *LLM_ARGUMENTS,
-        argument(
-            "--max-body",
-            metavar="BYTES",
-            type=partial(_limit, most=1 << 40),
-            help='of a request, or "default"',
-        ),
-        argument("--tenant", metavar="ID", help='whose app it is; "" for nobody\'s'),
-        argument("--state", choices=tuple(_STATES.values())),
+        *(option.argument for option in OPTIONS),
     ),
 }

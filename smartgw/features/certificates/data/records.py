@@ -6,9 +6,12 @@ cannot store a certificate.
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields, replace
-from typing import Any, Final, Self, TypeGuard
+from dataclasses import dataclass, fields, replace
+from typing import Annotated, Any, Final, Self
 
+from pydantic import Field
+
+from smartgw.base.codec import OPTIONAL, Codec
 from smartgw_certs.refusals import Consequence
 from smartgw_certs.schedule import (
     MOST_FAILURES,
@@ -29,7 +32,8 @@ MAX_BYTES: Final = 60_000
 _MAX_VALUES: Final = 1_000
 _MAX_KEY: Final = 5_000
 """Characters of a sealed key, enough for RSA with 4,096 bits."""
-_NUMBERS: Final = range(1 << 40)
+
+_Count = Annotated[int, Field(ge=0, lt=1 << 40)]
 
 
 def certificate_key(name: str) -> str:
@@ -80,30 +84,30 @@ class CertificateRecord:
             deleting a domain does not give its orders back.
     """
 
-    names: tuple[str, ...]
+    names: Annotated[tuple[str, ...], Field(min_length=1)]
     chain: str = ""
-    key: str = ""
+    key: Annotated[str, Field(max_length=_MAX_KEY)] = ""
     id: str = ""
-    not_before: int = 0
-    not_after: int = 0
+    not_before: _Count = 0
+    not_after: _Count = 0
     authority: str = ""
-    window: tuple[int, int] = (0, 0)
+    window: tuple[_Count, _Count] = (0, 0)
     holder: str = ""
     answers: tuple[tuple[str, str], ...] = ()
     looking: bool = False
-    failures: int = 0
-    failed_at: int = 0
-    retry_after: int = 0
-    lately: tuple[int, ...] = ()
-    looks: int = 0
-    looked_at: int = 0
+    failures: _Count = 0
+    failed_at: _Count = 0
+    retry_after: _Count = 0
+    lately: tuple[_Count, ...] = ()
+    looks: _Count = 0
+    looked_at: _Count = 0
     reason: str = ""
-    since: int = 0
+    since: _Count = 0
     by_operator: bool = False
-    issues: tuple[int, ...] = ()
+    issues: tuple[_Count, ...] = ()
     wanted: bool = False
     unseen: bool = False
-    tenant: str = ""
+    tenant: Annotated[str, OPTIONAL] = ""
 
     @property
     def issued(self) -> Issued | None:
@@ -161,35 +165,24 @@ class CertificateRecord:
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        members = asdict(self)
-        if not self.tenant:
-            del members["tenant"]
-        return encode(members)
+        return encode(_CODEC.dump(self))
 
     @classmethod
-    def decode(cls, key: str, value: bytes) -> Self:
-        """Read what `encode` gave, as it stands under `key`; raises ValueError."""
-        members = decode(value)
-        names, answers = members.pop("names", None), members.pop("answers", None)
-        if not _are_texts(names) or key != certificate_key(names[0]):
+    def decode(cls, key: str, value: bytes) -> "CertificateRecord":
+        """Parse the result of `encode` that is stored under `key`. Raises ValueError."""
+        record = _CODEC.load(_DEFAULTS | decode(value))
+        if key != certificate_key(record.names[0]):
             raise ValueError("names: must be those of the certificate that the key names")
-        if not isinstance(answers, list) or not all(
-            _are_texts(answer) and len(answer) == 2 for answer in answers
-        ):
-            raise ValueError("answers: must be pairs of texts")
-        usual = {one.name: one.default for one in fields(cls)}
-        for name, told in members.items():
-            if isinstance(usual.get(name), tuple) and isinstance(told, list):
-                members[name] = told = tuple(told)
-            if type(told) is not type(usual.get(name)):
-                raise ValueError(f"{name[:40]!a}: of another type, or not of this version")
-            numbers = told if isinstance(told, tuple) else (told,) if type(told) is int else ()
-            if not all(type(number) is int and number in _NUMBERS for number in numbers):
-                raise ValueError(f"{name}: out of range")
-        record = cls(tuple(names), answers=tuple((a, b) for a, b in answers), **members)
-        if len(record.window) != 2 or len(record.key) > _MAX_KEY:
-            raise ValueError("window, key: of another length")
         return record
+
+
+_CODEC: Final = Codec(CertificateRecord)
+_DEFAULTS: Final = {
+    field.name: field.default
+    for field in fields(CertificateRecord)
+    if field.name not in ("names", "answers")
+}
+"""The fields that a record of an earlier version may lack."""
 
 
 def encode(members: Mapping[str, Any]) -> bytes:
@@ -208,8 +201,3 @@ def decode(value: bytes) -> dict[str, Any]:
     if version != VERSION:
         raise ValueError("v: must be the version of the form")
     return members
-
-
-def _are_texts(value: object) -> TypeGuard[list[str]]:
-    """Return whether a value is a non-empty list of texts."""
-    return isinstance(value, list) and bool(value) and all(isinstance(one, str) for one in value)

@@ -4,7 +4,7 @@ import { change } from "./api.js";
 import { advice } from "./parts.js";
 
 const $ = id => document.getElementById(id);
-const MEMBERS = ["label", "hostnames", "state", "origins", "own_cors", "limit", "labels", "deadlines", "sticky", "plain_http", "tenant"];
+const READ_ONLY = ["app_id", "internal", "served", "etag", "updated_at"];
 
 export const rights = { write: false };
 
@@ -31,7 +31,7 @@ function confirm(title, effect, request) {
 // Replaces the whole app, since the API knows no other change.
 export function suspend(app) {
   const active = app.state === "active";
-  const body = Object.fromEntries(MEMBERS.map(name => [name, app[name]]));
+  const body = Object.fromEntries(Object.entries(app).filter(([name]) => !READ_ONLY.includes(name)));
   return action(
     `${active ? "Suspend" : "Resume"} ${app.app_id}`,
     active

@@ -4,19 +4,19 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from smartgw.control.api.fields import DEFAULT_PAGE as DEFAULT_PAGE
-from smartgw.control.api.fields import Id as Id
-from smartgw.control.api.fields import Model as Model
-from smartgw.control.api.fields import NextCursor, StoredObject, StoredPage, judged
-from smartgw.control.api.fields import Page as Page
-from smartgw.control.api.fields import PageSize as PageSize
-from smartgw.control.api.fields import Time as Time
-from smartgw.control.api.fields import unix_of as unix_of
-from smartgw.features.hosts.records import MAX_USES
-from smartgw.features.hosts.tokens import check_digest
-from smartgw_hosts.protocol.enrolment import check_patterns
+from smartgw.control.api.fields import (
+    Id,
+    Model,
+    NextCursor,
+    Page,
+    StoredObject,
+    StoredPage,
+    Time,
+    judged,
+    unix_of,
+)
+from smartgw.features.hosts.records import MAX_PATTERNS, AppPatterns, Digest, HostPrefix, TokenUses
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import check_app_id
 
 
 class HostBrief(Model):
@@ -83,9 +83,6 @@ class HostFulls(Model):
     next_cursor: NextCursor
 
 
-AppPattern = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)]
-
-
 class EnrolmentWrite(Model):
     """The key and the permissions of a host."""
 
@@ -95,8 +92,8 @@ class EnrolmentWrite(Model):
         examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
         description="Its public key, as `smartgw keygen` prints it.",
     )
-    apps: Annotated[list[AppPattern], judged(lambda apps: check_patterns(tuple(apps)))] = Field(
-        max_length=1000,
+    apps: AppPatterns = Field(
+        max_length=MAX_PATTERNS,
         examples=[["shop", "shop-*"]],
         description="Apps that it may serve; `*` stands for any characters.",
     )
@@ -136,20 +133,18 @@ class EnrolmentsPage(Page):
 class TokenWrite(Model):
     """An enrolment token. Its secret stays with the caller."""
 
-    digest: Annotated[str, judged(check_digest)] = Field(
+    digest: Digest = Field(
         json_schema_extra={"pattern": "^[0-9a-f]{64}$"},
         description="SHA-256 of the secret, as hex digits.",
     )
-    apps: Annotated[list[AppPattern], judged(lambda apps: check_patterns(tuple(apps)))] = Field(
+    apps: AppPatterns = Field(
         min_length=1,
         max_length=100,
         examples=[["shop"]],
         description="Apps that its hosts may serve; `*` stands for any characters.",
     )
-    uses: int = Field(
+    uses: TokenUses = Field(
         default=1,
-        ge=1,
-        le=MAX_USES,
         description="Number of hosts that it may have enrolled at once.",
     )
     expires: Annotated[str, Field(max_length=40), judged(unix_of)] = Field(
@@ -157,7 +152,7 @@ class TokenWrite(Model):
         json_schema_extra={"format": "date-time"},
         description="When it ends, with an offset. Its hosts stay enrolled.",
     )
-    prefix: Id | Literal[""] = Field(default="", description="The beginning of its hosts' ids.")
+    prefix: HostPrefix = Field(default="", description="The beginning of its hosts' ids.")
     ephemeral: bool = Field(
         default=False, description="A host's enrolment ends five minutes after its last tunnel."
     )

@@ -26,8 +26,7 @@ from smartgw.cli.output import complain, listing, tell
 from smartgw.cli.parser import address, argument, between, check_cluster, check_host, checked
 from smartgw.cli.suggest import did_you_mean
 from smartgw.commands.host import join
-from smartgw.features.hosts.records import MAX_USES
-from smartgw.features.hosts.tokens import SECRET_BYTES, JoinString, digest_of, token_text
+from smartgw.features.hosts.tokens import MAX_USES, SECRET_BYTES, JoinString, digest_of, token_text
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.identity import PublicKey

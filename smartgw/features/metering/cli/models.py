@@ -2,8 +2,10 @@
 
 import argparse
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -11,12 +13,13 @@ from smartgw.cli.client import GATEWAY, WHERE, ApiEndpoint, action, ask_any, don
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, tell
 from smartgw.cli.parser import argument, checked
-from smartgw.features.apps.cli.apps import BUDGET, CALLERS, change
-from smartgw.features.apps.cli.llm_options import LLM_ARGUMENTS, llm_changes
-from smartgw.features.apps.cli.prices import PRICE, with_price
+from smartgw.features.apps.cli.apps import change
+from smartgw.features.apps.cli.options import CALLERS, METERING_OPTIONS, changed_fields
 from smartgw.routing.model_catalogue import ERROR_STATUSES, MAX_WEIGHT
 from smartgw.routing.model_prices import ANY_MODEL
 from smartgw_hosts.protocol.ids import check_id
+
+_APP_OPTIONS = (CALLERS, *METERING_OPTIONS)
 
 HELP = "serve models by name: list, add and remove them"
 EXAMPLES = f"""\
@@ -70,11 +73,13 @@ def run(args: argparse.Namespace) -> int:
             fallback_on[args.model] = args.fallback_on
         if args.default is not None:
             catalogue["default"] = args.model if args.default == "yes" else None
-        settings = _settings(args, app)
+        changes: dict[str, Any] = {"catalogue": catalogue, "protocol": "llm"}
+        changes |= changed_fields(_APP_OPTIONS, args, {**app, **changes})
         if args.price is not None:
-            llm = settings.get("llm", app.get("llm"))
-            settings["llm"] = with_price(llm, args.model, args.price)
-        return {"catalogue": catalogue, **settings}
+            llm = changes.get("llm", app.get("llm")) or {}
+            prices = llm.get("prices", {}) | {args.model: dict(args.price)}
+            changes["llm"] = llm | {"prices": {name: one for name, one in prices.items() if one}}
+        return changes
 
     app = done(change(gateways, args.app, changed), (200, 201))
     found = app["catalogue"]["models"].get(args.model)
@@ -89,14 +94,12 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _settings(args: argparse.Namespace, app: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of the catalog's app that the options of `set` change."""
-    fields: dict[str, Any] = {"protocol": "llm"}
-    if args.callers is not None:
-        fields["callers"] = args.callers
-    if args.budget is not None:
-        fields["budget"] = dict(args.budget) or None
-    return fields | llm_changes(args, {**app, **fields})
+def _price(text: str) -> tuple[str, float]:
+    kind, _, number = text.partition("=")
+    with suppress(ValueError):
+        if kind in ("input", "cached", "output") and math.isfinite(float(number)):
+            return kind, float(number)
+    raise ValueError(f"{text!r} is not input=AMOUNT, cached=AMOUNT or output=AMOUNT")
 
 
 def _access_notes(
@@ -228,10 +231,14 @@ ACTIONS = {
             "none turns this off",
         ),
         argument("--default", choices=("yes", "no"), help="whether calls without a model get it"),
-        CALLERS,
-        BUDGET,
-        *LLM_ARGUMENTS,
-        PRICE,
+        *(option.argument for option in _APP_OPTIONS),
+        argument(
+            "--price",
+            nargs="*",
+            metavar="KIND=AMOUNT",
+            type=checked(_price),
+            help="price of a million input, cached and output tokens; without values, no price",
+        ),
     ),
     "remove": action("forget a model", _APP, _MODEL),
 }

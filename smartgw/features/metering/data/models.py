@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 from smartgw.base.errors import MAX_NAMED, Reason, quoted_names
 from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns
 from smartgw.features.metering.data.salts import salts_of
-from smartgw.routing.access_policy import LLM_GAP, LlmTerms, override_llm
+from smartgw.routing.access_policy import LLM_GAP, LlmTerms
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, may_ask
@@ -185,7 +185,7 @@ class Catalogues:
         terms = replace(terms, model=model or terms.model or deployed.model)
         for one in catalogue.models.get(deployed.model, ()):
             if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
-                return override_llm(terms, one.llm)
+                return replace(terms, **one.overrides)
         return terms
 
     def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:

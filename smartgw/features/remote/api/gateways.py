@@ -14,7 +14,7 @@ from pydantic import Field
 from smartgw.base.identity import own_identity
 from smartgw.base.rights import Right
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, Time
+from smartgw.control.api.fields import Page, StoredObject, StoredPage, Time, request_model
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -28,14 +28,7 @@ from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updat
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.control.api.rights import unknown
 from smartgw.control.context import Context
-from smartgw.features.remote.records import (
-    DIGEST_PATTERN,
-    GATEWAYS,
-    GatewayApart,
-    gateway_key,
-    token_digest,
-)
-from smartgw.features.tenants.records import MAX_TENANTS
+from smartgw.features.remote.records import GATEWAYS, GatewayApart, gateway_key, token_digest
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.identity import Identity
@@ -45,15 +38,8 @@ PATH: Final = "/api/v3/gateways/{gateway}"
 """Each costs its source a look at the whole state, and all gateways a report."""
 
 
-class GatewayWrite(Model):
+class GatewayWrite(request_model(GatewayApart)):  # type: ignore[misc]
     """What a gateway apart gets, and what it must show beside its token."""
-
-    tenants: list[Id] = Field(min_length=1, max_length=MAX_TENANTS, examples=[["acme"]])
-    cert_sha256: str | None = Field(
-        default=None,
-        pattern=f"^{DIGEST_PATTERN}$",
-        description="SHA-256 of its client certificate in DER, as hex digits.",
-    )
 
 
 class GatewayResource(GatewayWrite, StoredObject):

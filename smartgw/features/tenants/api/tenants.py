@@ -2,13 +2,13 @@
 
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 from pydantic import Field
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, judged
+from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
     About,
     Access,
@@ -32,20 +32,9 @@ from smartgw.control.api.responses import BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.features.tenants.entitlements import tenant_in
-from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
-from smartgw.features.tenants.records import (
-    BOUNDS,
-    MAX_NETWORKS,
-    TENANTS,
-    Tenant,
-    check_network,
-    check_quota_name,
-    read_networks,
-    read_quotas,
-    tenant_key,
-)
+from smartgw.features.tenants.quotas import QUOTAS, Quota
+from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
 from smartgw.features.tenants.usage import Ledger
-from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.desired import Desired, Stored
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_id
@@ -53,50 +42,8 @@ from smartgw_hosts.protocol.ids import check_id
 _PATH: Final = "/api/v3/tenants/{tenant}"
 
 
-def _check_plugin(name: str) -> None:
-    if name not in PLUGINS:
-        raise ValueError(f"must be one of {', '.join(PLUGINS)}")
-
-
-_Bound = Annotated[int, Field(ge=0, le=BOUNDS[-1])]
-
-
-class TenantWrite(Model):
+class TenantWrite(request_model(Tenant)):  # type: ignore[misc]
     """What a tenant may have."""
-
-    apps: _Bound | None = Field(
-        default=None, examples=[10], description="Its apps. With null, the default quota applies."
-    )
-    routes: _Bound | None = Field(default=None, examples=[50], description="Routes of each app.")
-    hostnames: _Bound | None = Field(
-        default=None,
-        examples=[0],
-        description="Of each app, beside proven domains. With null, only the platform adds any.",
-    )
-    plugins: list[Annotated[str, judged(_check_plugin)]] | None = Field(
-        default=None,
-        examples=[["headers", "limit"]],
-        description="Plugins that its rules may use. With null, only the platform adds `python`.",
-    )
-    networks: list[Annotated[str, judged(check_network)]] = Field(
-        default=[],
-        max_length=MAX_NETWORKS,
-        examples=[["10.20.0.0/16"]],
-        description="Networks that the URLs in its rules may reach besides public addresses.",
-    )
-    quotas: dict[
-        Annotated[str, judged(check_quota_name)], Annotated[int, Field(ge=0, le=MAX_QUOTA)]
-    ] = Field(
-        default={},
-        examples=[{"checked_urls": 500}],
-        description="Limits that replace the default quotas, by name.",
-    )
-    suspended: bool | None = Field(
-        default=None,
-        examples=[False],
-        description="The apps of a suspended tenant answer 503 `app_suspended`, and its tokens "
-        "cannot write. If this is omitted or null, the current value is kept.",
-    )
 
 
 class QuotaUsage(Model):
@@ -259,16 +206,9 @@ def tenant_of(name: str, wanted: TenantWrite) -> Tenant:
     if wanted.suspended and name == DEFAULT_TENANT:
         fix = "suspend its apps one by one"
         raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
-    return Tenant(
-        tenant=name,
-        apps=wanted.apps,
-        routes=wanted.routes,
-        plugins=None if wanted.plugins is None else tuple(sorted({*wanted.plugins})),
-        hostnames=wanted.hostnames,
-        networks=read_networks(wanted.networks),
-        quotas=read_quotas(wanted.quotas),
-        suspended=bool(wanted.suspended),
-    )
+    plugins = wanted.plugins and sorted({*wanted.plugins})
+    normalized = {"tenant": name, "plugins": plugins, "suspended": bool(wanted.suspended)}
+    return TENANT_CODEC.load(wanted.model_dump() | normalized)
 
 
 def _name(call: Call) -> str:

@@ -1,0 +1,277 @@
+"""The command-line options for the fields of an app (contract 12.4, 14.10, 14.22).
+
+To make a field settable, add an entry to `OPTIONS`. The options only convert text to JSON, and the
+gateway validates the values. This module must not import pydantic, which the light install lacks.
+"""
+
+import argparse
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from smartgw.cli.errors import CommandError
+from smartgw.cli.parser import argument, checked
+from smartgw.routing.access_policy import CALLER_KINDS, check_printable
+from smartgw.routing.policy import read_sticky
+
+STATES: Final = ("suspended", "active", "retired")
+_DEFAULT: Final = "default"
+
+
+class Option:
+    """An option that sets one field of an app.
+
+    Args:
+        field: The field's name in the API. A nested field is written as `deadlines.head`.
+        convert: Returns the JSON value for the parsed argument, or None for the field's default.
+        flag: The flag, if it is not the field's name with hyphens.
+        **settings: Passed to `add_argument`.
+    """
+
+    def __init__(
+        self,
+        field: str,
+        convert: Callable[[Any], object] = lambda value: value or None,
+        *,
+        flag: str = "",
+        **settings: Any,
+    ) -> None:
+        self.field, _, self.subfield = field.partition(".")
+        self.convert = convert
+        self.dest = field.replace(".", "_")
+        flag = flag or f"--{self.dest.replace('_', '-')}"
+        self.argument = argument(flag, dest=self.dest, **settings)
+
+
+def changed_fields(
+    options: Sequence[Option], args: argparse.Namespace, app: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the fields of an app that the given options change.
+
+    Raises:
+        CommandError: An `--llm-*` option is given, but the app's protocol is not `llm`.
+    """
+    changes: dict[str, Any] = {}
+    for option in options:
+        if (given := getattr(args, option.dest)) is None:
+            continue
+        current = {**app, **changes}
+        if option.field == "llm" and current.get("protocol") != "llm":
+            raise CommandError("The --llm-* options apply only to LLM apps. Add --protocol llm.")
+        value = option.convert(given)
+        if option.subfield:
+            merged = {**(current.get(option.field) or {}), option.subfield: value}
+            value = {name: setting for name, setting in merged.items() if setting is not None}
+        changes[option.field] = value
+    if changes.get("protocol") in ("http", "v2"):
+        changes["llm"] = None
+    return changes
+
+
+def _limit(text: str, maximum: int) -> int:
+    """Parse a limit. 0 stands for the gateway's default."""
+    if text == _DEFAULT:
+        return 0
+    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= maximum):
+        raise argparse.ArgumentTypeError(f'{text!r} is neither 1 to {maximum} nor "default"')
+    return int(text)
+
+
+def _sticky(text: str) -> str | dict[str, str]:
+    """Return the setting in the form of the API, or "" for off."""
+    by, colon, name = text.partition(":")
+    value: str | dict[str, str] = {by: name} if colon else text
+    if text == "off":
+        return ""
+    try:
+        read_sticky(value)
+    except ValueError:
+        allowed = "cookie, cookie:NAME, header:NAME, address or off"
+        raise argparse.ArgumentTypeError(f"{text!r} is none of {allowed}") from None
+    return value
+
+
+def _pair(text: str) -> tuple[str, str]:
+    key, equals, value = text.partition("=")
+    if not equals:
+        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
+    return key, value
+
+
+def _caller(text: str) -> str | dict[str, str]:
+    if text in CALLER_KINDS:
+        return text
+    by, _, rest = text.partition(":")
+    name, _, issuer = rest.rpartition("@")
+    with suppress(ValueError):
+        if by in ("role", "subject"):
+            return {"issuer": check_printable("issuer", issuer), by: check_printable(by, name)}
+    allowed = "anyone, keys, sessions, role:ROLE@ISSUER or subject:SUBJECT@ISSUER"
+    raise argparse.ArgumentTypeError(f"{text!r} is none of {allowed}")
+
+
+def _units(text: str) -> tuple[str, int]:
+    name, units = _pair(text)
+    if name not in ("app", "caller", "day"):
+        raise argparse.ArgumentTypeError(f"{text!r} is none of app=N, caller=N and day=N")
+    return name, _limit(units, 1_000_000_000)
+
+
+def _number(text: str) -> int | float:
+    with suppress(ValueError):
+        if math.isfinite(value := float(text)):
+            return int(value) if value.is_integer() else value
+    raise ValueError(f"{text!r} is not a number")
+
+
+def _named_number(text: str) -> tuple[str, int | float]:
+    name, equals, value = text.rpartition("=")
+    if not equals:
+        raise ValueError(f"{text!r} is not NAME=NUMBER")
+    return name, _number(value)
+
+
+def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]] | None:
+    """Return `llm.prices` for amounts that are named MODEL:KIND. Raises CommandError."""
+    prices: dict[str, dict[str, float]] = {}
+    for name, amount in amounts:
+        model, _, kind = name.rpartition(":")
+        if not model:
+            raise CommandError(f"{name!r} names no model; write MODEL:{kind}=AMOUNT")
+        prices.setdefault(model, {})[kind] = amount
+    return prices or None
+
+
+def _optional_dict(pairs: Sequence[tuple[str, object]]) -> dict[str, object] | None:
+    return dict(pairs) or None
+
+
+def _switch(field: str, description: str) -> Option:
+    return Option(field, lambda value: value == "yes", choices=("yes", "no"), help=description)
+
+
+def _llm_value(name: str, metavar: str, parse: Callable[[str], object], description: str) -> Option:
+    return Option(
+        f"llm.{name}",
+        lambda value: None if value == _DEFAULT else value,
+        metavar=metavar,
+        type=checked(lambda text: text if text == _DEFAULT else parse(text)),
+        help=f'{description}, or "{_DEFAULT}"',
+    )
+
+
+def _llm_pairs(
+    name: str, metavar: str, description: str, convert: Callable[[Any], object] = _optional_dict
+) -> Option:
+    return Option(
+        f"llm.{name}",
+        convert,
+        nargs="*",
+        metavar=metavar,
+        type=checked(_named_number),
+        help=f"{description}; without values, the default",
+    )
+
+
+CALLERS: Final = Option(
+    "callers",
+    nargs="+",
+    metavar="WHO",
+    type=_caller,
+    help="who may call it: anyone, keys, sessions, role:ROLE@ISSUER, subject:SUBJECT@ISSUER",
+)
+METERING_OPTIONS: Final = (
+    Option(
+        "budget",
+        _optional_dict,
+        nargs="*",
+        metavar="OF=UNITS",
+        type=_units,
+        help="of app, caller and day; none for the default",
+    ),
+    _llm_value("output", "TOKENS", _number, "output cap for calls that set none"),
+    _llm_value("cap", "FIELD", str, "field for that cap: max_tokens or max_completion_tokens"),
+    _llm_value("bytes_per_token", "N", _number, "prompt bytes that are estimated as one token"),
+    _llm_pairs("weights", "KIND=UNITS", "units per input, cached and output token"),
+    _llm_value("model", "NAME", str, "model name to send to the hosts instead of the client's"),
+    _llm_pairs(
+        "paths",
+        "OPERATION=UNITS",
+        "more operations with a fixed price: 'POST /v1/audio/speech=500'",
+    ),
+    _llm_pairs(
+        "prices",
+        "MODEL:KIND=AMOUNT",
+        "prices per million tokens: llama:input=0.15 llama:output=0.6",
+        convert=_prices,
+    ),
+)
+OPTIONS: Final = (
+    Option("label", help='its label below the base domains; "" for the default'),
+    Option("hostnames", list, nargs="*", metavar="NAME", help="exact hostnames besides"),
+    Option(
+        "origins",
+        list,
+        nargs="*",
+        metavar="ORIGIN",
+        help="origins whose pages may read its answers",
+    ),
+    _switch("own_cors", "whether it does its own CORS"),
+    Option(
+        "limit",
+        metavar="N",
+        type=partial(_limit, maximum=1_000_000),
+        help='requests of one caller in 60 s, or "default"',
+    ),
+    Option(
+        "deadlines.head",
+        flag="--deadline",
+        metavar="SECONDS",
+        type=partial(_limit, maximum=3_600),
+        help='to the answer\'s head, or "default"',
+    ),
+    Option(
+        "deadlines.gap",
+        flag="--gap",
+        metavar="SECONDS",
+        type=partial(_limit, maximum=3_600),
+        help='between parts of an answer, or "default"',
+    ),
+    Option(
+        "labels",
+        dict,
+        nargs="*",
+        metavar="KEY=VALUE",
+        type=_pair,
+        help="of your own; decide nothing",
+    ),
+    Option(
+        "sticky",
+        metavar="BY",
+        type=_sticky,
+        help="by what callers keep their host: cookie, cookie:NAME (the app's own), "
+        "header:NAME, address, or off",
+    ),
+    _switch("plain_http", "whether it is served over plain HTTP, too"),
+    CALLERS,
+    Option(
+        "exposure",
+        choices=("auto", "public", "internal"),
+        help="internal: at listen.trusted only; auto: internal if a catalog deploys the app",
+    ),
+    Option("protocol", choices=("http", "v2", "llm"), help="what it speaks above HTTP"),
+    *METERING_OPTIONS,
+    Option(
+        "max_body",
+        metavar="BYTES",
+        type=partial(_limit, maximum=1 << 40),
+        help='of a request, or "default"',
+    ),
+    Option("tenant", metavar="ID", help='whose app it is; "" for nobody\'s'),
+    Option("state", choices=STATES),
+)
+"""The options of `smartgw apps set`, in the order of its help."""
+MEMBERS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalogue")
+"""The writable fields. A PUT replaces the whole app, so a change must send all of them back."""

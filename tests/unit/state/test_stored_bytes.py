@@ -1,0 +1,51 @@
+"""The stored bytes of every kind of record stay the same across versions (contract 7.5)."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
+from smartgw.state.kinds import Unreadable, all_kinds, decode, encode, kind_of
+
+# Each line is a key and the value that an earlier version stored. Add lines, but never edit them.
+LINES = (Path(__file__).parents[2] / "data" / "records.txt").read_text("utf-8").splitlines()
+RECORDS = [(key, value.encode()) for key, value in (line.split(" ", 1) for line in LINES)]
+SHARED = [(key, value) for key, value in RECORDS if kind_of(key) != CERTIFICATES]
+CERTIFICATE_RECORDS = [record for record in RECORDS if record not in SHARED]
+
+
+def kind_id(value: object) -> str:
+    return kind_of(value) if isinstance(value, str) else ""
+
+
+@pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)
+def test_records_are_written_as_they_were_stored(key: str, value: bytes) -> None:
+    """7.5: gateways of different versions produce the same bytes for a record."""
+    assert encode(decode(key, value)) == value
+
+
+@pytest.mark.parametrize(("key", "value"), CERTIFICATE_RECORDS, ids=kind_id)
+def test_certificates_are_written_as_they_were_stored(key: str, value: bytes) -> None:
+    assert CertificateRecord.decode(key, value).encode() == value
+
+
+def test_every_kind_has_a_stored_example() -> None:
+    missing = {kind.prefix for kind in all_kinds()} - {kind_of(key) for key, _ in SHARED}
+    assert not missing, "add a record of each kind to tests/data/records.txt"
+
+
+@pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)
+def test_unknown_fields_and_wrong_types_are_unreadable(key: str, value: bytes) -> None:
+    """11.2: no field is ignored or coerced, and the error is safe to log."""
+    stored = json.loads(value)
+    deeply_nested = json.loads("[" * 300 + "]" * 300)
+    changes = [{"unknown\n" * 50: None}, {"unknown": deeply_nested}]
+    changes += [{name: [[None]]} for name in stored]
+    changes += [{name: str(old)} for name, old in stored.items() if isinstance(old, int | float)]
+    for change in changes:
+        with pytest.raises(Unreadable) as raised:
+            decode(key, json.dumps(stored | change).encode())
+        assert not raised.value.newer
+        assert str(raised.value).isprintable()
+        assert len(str(raised.value)) < 200
