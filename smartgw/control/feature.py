@@ -55,11 +55,7 @@ class Feature:
     # ---- API ----
 
     def routes(self) -> "Iterable[Bound]":
-        """Return the API operations for both listeners. Called once, before `load`."""
-        return ()
-
-    def internal_routes(self) -> "Iterable[Bound]":
-        """Return the API operations that only the internal listener serves."""
+        """Return the API operations. Called once, before `load`."""
         return ()
 
     def mount(self, application: "web.Application", guard: "AccessGuard") -> None:

@@ -102,7 +102,8 @@ class TenantWrites:
             zones=cast("Any", None),
             rollouts=RolloutsApi(view, lambda: rollouts),
         )
-        (_, self._apply), (_, self._roll_back) = api.bounds
+        self._apply = api.apply_change
+        self._roll_back = api.roll_back
         self._watcher = DomainWatcher(
             self.store,
             cast("Any", SimpleNamespace(look=self._look_up)),

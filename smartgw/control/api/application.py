@@ -32,7 +32,7 @@ from smartgw.control.api.responses import ApiError, Handler, answer_errors, json
 from smartgw.control.api.tenant_admission import TenantAdmission
 from smartgw.control.api.wait import Waits
 from smartgw.control.context import Context
-from smartgw.control.health.api import HEALTHZ, Observed, ProblemsApi, healthz
+from smartgw.control.health.api import Observed, ProblemsApi
 from smartgw.control.health.installation_api import InstallationApi
 from smartgw_hosts.resolver import is_address
 
@@ -52,7 +52,7 @@ class Api:
     """Builds the applications of both listeners from the routes of the core and the features.
 
     Attributes:
-        routes: the operations that are not limited to the internal listener.
+        routes: the operations of the core and of all features.
         is_served: decides from an operation and whether the listener is the internal one if the
             listener has the operation. A feature may replace it to restrict the API.
     """
@@ -77,8 +77,7 @@ class Api:
         """Fill `routes`. Call it once all features exist."""
         context = self._context
         self.routes = (
-            (HEALTHZ, healthz),
-            *self._observed.control,
+            *self._observed.bounds,
             *InstallationApi(context, self.relay, self._observed.status).bounds,
             *self._problems.bounds,
             *(route for feature in context.features for route in feature.routes()),
@@ -98,15 +97,11 @@ class Api:
         Args:
             control: include the operations that only services may call.
         """
-        routes = [
-            route for route in self.routes if control or route[0].access is not Access.SERVICE
-        ]
-        if internal:
-            routes += self._observed.internal
-            for feature in self._context.features:
-                routes += feature.internal_routes()
         served = [
-            self._waits.around(route) for route in routes if self.is_served(route[0], internal)
+            self._waits.around((one, do))
+            for one, do in self.routes
+            if (internal if one.internal else control or one.access is not Access.SERVICE)
+            and self.is_served(one, internal)
         ]
         return _described(served, internal=internal)
 

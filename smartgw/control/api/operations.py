@@ -9,10 +9,10 @@ import contextlib
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from functools import partial
-from typing import Any, Final, TypeVar
+from functools import cached_property, partial
+from typing import Any, ClassVar, Final, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
@@ -55,6 +55,7 @@ _STATELESS: Final = frozenset(("gateway", "hosts", "dns", "certificates"))
 """Tags of the operations that never write the shared state."""
 
 M = TypeVar("M", bound=BaseModel)
+F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
 
 class Access(StrEnum):
@@ -101,6 +102,8 @@ class Operation:
         metered: the operation charges its callers itself (contract 8.5).
         right, about: see `needs` and `concerns`.
         dry_runs: a body with `dry_run` needs `read` instead. The operation must use `Call.need`.
+        internal: only the internal listener serves it.
+        relayed: it takes the parameter `gateway`. See `Relay.extend`.
     """
 
     name: str
@@ -121,6 +124,8 @@ class Operation:
     right: Right | None = None
     about: About | None = None
     dry_runs: bool = False
+    internal: bool = False
+    relayed: bool = False
 
     @property
     def needs(self) -> Right:
@@ -214,6 +219,72 @@ Do = Callable[[Call], Awaitable[Reply | web.StreamResponse]]
 Bound = tuple[Operation, Do]
 OnBytes = Callable[[int, int], None]
 """Gets the size of a chunk of a request body and the total so far. May raise ApiError."""
+
+
+def endpoint(
+    method: str,
+    path: str,
+    *responses: ResponseSpec,
+    name: str = "",
+    description: str = "",
+    tag: str = "",
+    access: Access = Access.SERVICE,
+    **properties: Any,
+) -> Callable[[F], F]:
+    """Declare a method of an `Endpoints` class as the handler of an API operation.
+
+    The method's docstring is public: its first line is the OpenAPI summary, and the rest is the
+    description.
+
+    Args:
+        method: The HTTP method.
+        path: The path, with parameters in braces.
+        *responses: The responses that do not follow from the properties, success first.
+        name: The operation id. By default the name of the method.
+        description: Replaces the description from the docstring, for texts with computed values.
+        tag: Replaces the tag of the class.
+        access: Who may call the operation.
+        **properties: Other attributes of `Operation`, such as `query` and `body`.
+    """
+
+    def declare(handler: F) -> F:
+        summary, _, rest = (handler.__doc__ or "").partition("\n")
+        vars(handler)["operation"] = Operation(
+            name=name or handler.__name__,
+            method=method,
+            path=path,
+            summary=summary.removesuffix("."),
+            text=description or " ".join(rest.split()),
+            tag=tag,
+            access=access,
+            outcomes=responses,
+            **properties,
+        )
+        return handler
+
+    return declare
+
+
+class Endpoints:
+    """A group of API operations. Subclass it with `tag=`, and mark handlers with `endpoint`.
+
+    Attributes:
+        operations: The declared operations, by the name of their method.
+    """
+
+    operations: ClassVar[Mapping[str, Operation]] = {}
+
+    def __init_subclass__(cls, *, tag: str) -> None:
+        cls.operations = {
+            name: replace(member.operation, tag=member.operation.tag or tag)
+            for name, member in vars(cls).items()
+            if hasattr(member, "operation")
+        }
+
+    @cached_property
+    def bounds(self) -> tuple[Bound, ...]:
+        """Each operation with its handler."""
+        return tuple((one, getattr(self, name)) for name, one in self.operations.items())
 
 
 def _unmetered(chunk: int, total: int) -> None:

@@ -1,6 +1,6 @@
 """Runs a read-only API operation on another gateway, for the parameter `gateway` (17.37)."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -52,6 +52,10 @@ class Relay:
         assert operation.method == "GET"
         assert operation.concerns is About.PLATFORM
         self._reads[operation.name] = operation, read
+
+    def extend(self, bounds: Iterable[tuple[Operation, Any]]) -> tuple[Bound, ...]:
+        """Apply `bind` to the operations marked `relayed`, whose handlers take a `ReadCall`."""
+        return tuple(self.bind(*bound) if bound[0].relayed else bound for bound in bounds)
 
     def bind(self, operation: Operation, read: Read) -> Bound:
         """Return an operation with the additional parameter `gateway`. Its body must be a dict."""

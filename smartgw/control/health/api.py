@@ -18,7 +18,14 @@ from smartgw.base.telemetry.failed_requests import WrongRequest
 from smartgw.base.telemetry.gen_ai import gen_ai_families
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.traffic_counts import median_ms
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Access,
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
@@ -34,65 +41,9 @@ HOSTS_AT_ONCE = 256
 LINES_AT_ONCE = 500
 RUNBOOK = "docs/runbooks.md"
 
-HEALTHZ = Operation(
-    "healthz",
-    "GET",
-    "/healthz",
-    "Is the process alive",
-    "For a supervisor. Whether traffic may come is `/readyz`'s to say.",
-    "health",
-    Access.OPEN,
-    (ResponseSpec(200, "It is.", models.Alive),),
-)
-READYZ = Operation(
-    "readyz",
-    "GET",
-    "/readyz",
-    "May traffic come",
-    "For load balancers: what is missing for traffic, and what works less well than it could.",
-    "health",
-    Access.OPEN,
-    (
-        ResponseSpec(200, "Ready.", models.Ready),
-        ResponseSpec(503, "Not ready: `missing` says why.", models.Ready),
-    ),
-)
-METRICS = Operation(
-    "metrics",
-    "GET",
-    "/metrics",
-    "Metrics",
-    "Prometheus text; label values come from closed sets.",
-    "health",
-    Access.OPEN,
-    (ResponseSpec(200, "The metrics."),),
-    media_type="text/plain",
-)
-APP_METRICS = Operation(
-    "app_metrics",
-    "GET",
-    "/metrics/apps",
-    "Metrics by app",
-    "Prometheus text of the first 1,000 registered apps, counted since somebody first asked.",
-    "health",
-    Access.SERVICE,
-    (ResponseSpec(200, "The metrics."),),
-    media_type="text/plain",
-)
-STATUS = Operation(
-    "status",
-    "GET",
-    "/api/v3/status",
-    "All that `smartgw status` shows",
-    "The gateway, its bus, traffic, hosts by state and apps.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The status.", models.Status),),
-)
 
-
-class Observed:
-    """The operations are in `internal` and `control`. `more` returns further metrics."""
+class Observed(Endpoints, tag="health"):
+    """Health, metrics and status. `more` returns further metrics."""
 
     def __init__(
         self,
@@ -102,18 +53,45 @@ class Observed:
     ) -> None:
         self._gateway = gateway
         self._more = more
-        self.internal: tuple[Bound, ...] = (
-            (READYZ, self._readyz),
-            (METRICS, self._metrics),
-            (APP_METRICS, self._app_metrics),
-        )
-        self.control: tuple[Bound, ...] = (relay.bind(STATUS, self._status),)
+        self.bounds = relay.extend(self.bounds)
 
-    async def _readyz(self, call: Call) -> Reply:
+    @endpoint("GET", "/healthz", ResponseSpec(200, "It is.", models.Alive), access=Access.OPEN)
+    async def healthz(self, call: Call) -> Reply:
+        """Is the process alive.
+
+        For a supervisor. Whether traffic may come is `/readyz`'s to say.
+        """
+        return Reply({"status": "alive"})
+
+    @endpoint(
+        "GET",
+        "/readyz",
+        ResponseSpec(200, "Ready.", models.Ready),
+        ResponseSpec(503, "Not ready: `missing` says why.", models.Ready),
+        access=Access.OPEN,
+        internal=True,
+    )
+    async def readyz(self, call: Call) -> Reply:
+        """May traffic come.
+
+        For load balancers: what is missing for traffic, and what works less well than it could.
+        """
         readiness = self._gateway.readiness.check()
         return Reply(asdict(readiness), 200 if readiness.ready else 503)
 
-    async def _metrics(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        "/metrics",
+        ResponseSpec(200, "The metrics."),
+        access=Access.OPEN,
+        media_type="text/plain",
+        internal=True,
+    )
+    async def metrics(self, call: Call) -> web.Response:
+        """Metrics.
+
+        Prometheus text; label values come from closed sets.
+        """
         await self._gateway.data_plane.refresh()
         families = [*self._common_families(), *self._gateway.health.metrics(), *self._more()]
         return web.Response(
@@ -121,7 +99,18 @@ class Observed:
             headers={"Content-Type": metrics.CONTENT_TYPE},
         )
 
-    async def _app_metrics(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        "/metrics/apps",
+        ResponseSpec(200, "The metrics."),
+        media_type="text/plain",
+        internal=True,
+    )
+    async def app_metrics(self, call: Call) -> web.Response:
+        """Metrics by app.
+
+        Prometheus text of the first 1,000 registered apps, counted since somebody first asked.
+        """
         apps, lines = self._gateway.watch.apps, []
         families = chain(
             app_families(apps.read()),
@@ -136,7 +125,19 @@ class Observed:
             body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
         )
 
+    @endpoint(
+        "GET",
+        "/api/v3/status",
+        ResponseSpec(200, "The status.", models.Status),
+        name="status",
+        tag="gateway",
+        relayed=True,
+    )
     async def _status(self, call: ReadCall) -> Reply:
+        """All that `smartgw status` shows.
+
+        The gateway, its bus, traffic, hosts by state and apps.
+        """
         return Reply(await self.status())
 
     async def status(self) -> dict[str, Any]:
@@ -188,89 +189,41 @@ class Observed:
         )
 
 
-async def healthz(call: Call) -> Reply:
-    """Respond that the process is running."""
-    return Reply({"status": "alive"})
-
-
-PROBLEMS = Operation(
-    "list_problems",
-    "GET",
-    "/api/v3/problems",
-    "What is wrong now, and what to do",
-    "The problems of all gateways that share the state, each with its cause, effect and next step. "
-    "What follows from another problem is not listed.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The problems, the most urgent first.", models.ProblemList),),
-)
-EVENTS = Operation(
-    "list_events",
-    "GET",
-    "/api/v3/events",
-    "What has changed",
-    "The last events of this gateway: its hosts, problems, reloads, and changes with their author.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The events, the oldest first.", models.EventList),),
-    query=models.EventsAfter,
-)
-TRAFFIC = Operation(
-    "read_traffic",
-    "GET",
-    "/api/v3/traffic/{app_id}",
-    "The last minute of an app",
-    "Its requests by host, and the errors of the gateway by reason; and the last 15 minutes in "
-    "steps.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The counts; 0 for an app without requests.", models.AppTraffic),),
-    query=models.TrafficAt,
-)
-ALL_TRAFFIC = Operation(
-    "read_gateway_traffic",
-    "GET",
-    "/api/v3/traffic",
-    "The last hour of this gateway",
-    "Its requests, failures and durations in steps.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The steps.", models.GatewayTraffic),),
-)
-REQUESTS = Operation(
-    "list_wrong_requests",
-    "GET",
-    "/api/v3/requests",
-    "The last requests that went wrong",
-    "They failed, were refused or took over a second. This gateway keeps the last 1,000 of each "
-    "reason in memory.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The requests, the newest first.", models.WrongRequestList),),
-    query=models.WrongRequests,
-)
-
-
-class ProblemsApi:
-    """The operations are in `bounds`."""
+class ProblemsApi(Endpoints, tag="gateway"):
+    """Problems, events and traffic."""
 
     def __init__(self, gateway: Context, relay: Relay) -> None:
         self._gateway = gateway
-        self.bounds: tuple[Bound, ...] = (
-            (PROBLEMS, self._problems),
-            (EVENTS, self._events),
-            (TRAFFIC, self._traffic),
-            (ALL_TRAFFIC, self._all_traffic),
-            relay.bind(REQUESTS, self._requests),
-        )
+        self.bounds = relay.extend(self.bounds)
 
-    async def _problems(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/problems",
+        ResponseSpec(200, "The problems, the most urgent first.", models.ProblemList),
+    )
+    async def list_problems(self, call: Call) -> Reply:
+        """What is wrong now, and what to do.
+
+        The problems of all gateways that share the state, each with its cause, effect and next
+        step. What follows from another problem is not listed.
+        """
         now = time.time()
         return Reply(
             {"problems": [problem_json(one, now) for one in self._gateway.watch.problems()]}
         )
 
-    async def _events(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/events",
+        ResponseSpec(200, "The events, the oldest first.", models.EventList),
+        query=models.EventsAfter,
+    )
+    async def list_events(self, call: Call) -> Reply:
+        """What has changed.
+
+        The last events of this gateway: its hosts, problems, reloads, and changes with their
+        author.
+        """
         asked: models.EventsAfter = call.query
         text = asked.match.lower()
         after = self._gateway.watch.events.after(asked.after)
@@ -290,7 +243,18 @@ class ProblemsApi:
             }
         )
 
-    async def _traffic(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/traffic/{app_id}",
+        ResponseSpec(200, "The counts; 0 for an app without requests.", models.AppTraffic),
+        query=models.TrafficAt,
+    )
+    async def read_traffic(self, call: Call) -> Reply:
+        """The last minute of an app.
+
+        Its requests by host, and the errors of the gateway by reason; and the last 15 minutes in
+        steps.
+        """
         app_id = call.path["app_id"]
         traffic = self._gateway.watch.traffic
         minute = traffic.minute(app_id)
@@ -313,7 +277,12 @@ class ProblemsApi:
             }
         )
 
-    async def _all_traffic(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/traffic", ResponseSpec(200, "The steps.", models.GatewayTraffic))
+    async def read_gateway_traffic(self, call: Call) -> Reply:
+        """The last hour of this gateway.
+
+        Its requests, failures and durations in steps.
+        """
         history = self._gateway.watch.traffic.history.of_gateway()
         gateway = self._gateway.settings.gateway
         return Reply({"gateway": gateway, "history": self._steps(history)})
@@ -322,7 +291,19 @@ class ProblemsApi:
         ended = self._gateway.watch.traffic.ended + time.time() - time.monotonic()
         return {"ended": rfc3339(ended), "step_seconds": STEP, **history}
 
-    async def _requests(self, call: ReadCall) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/requests",
+        ResponseSpec(200, "The requests, the newest first.", models.WrongRequestList),
+        query=models.WrongRequests,
+        relayed=True,
+    )
+    async def list_wrong_requests(self, call: ReadCall) -> Reply:
+        """The last requests that went wrong.
+
+        They failed, were refused or took over a second. This gateway keeps the last 1,000 of each
+        reason in memory.
+        """
         asked: models.WrongRequests = call.query
         found = self._gateway.watch.requests.find(
             asked.limit, request_id=asked.id, app_id=asked.app, host_id=asked.host

@@ -7,7 +7,13 @@ from typing import Any, Final, Literal
 from pydantic import Field, ValidationError
 
 from smartgw.control.api.fields import Model, Time
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
@@ -101,20 +107,8 @@ class _Summary(Reported):
     absent: list[_Absent] = Field(max_length=MAX_ABSENT)
 
 
-INSTALLATION = Operation(
-    "read_installation",
-    "GET",
-    "/api/v3/installation",
-    "All clusters and gateways",
-    "Queries every gateway over NATS, and waits up to 1.5 s for their answers.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The installation.", Installation),),
-)
-
-
-class InstallationApi:
-    """The operation is in `bounds`. `status` returns the body of `GET /api/v3/status`."""
+class InstallationApi(Endpoints, tag="gateway"):
+    """The status of all gateways. `status` returns the body of `GET /api/v3/status`."""
 
     def __init__(
         self, gateway: Context, relay: Relay, status: Callable[[], Awaitable[dict[str, Any]]]
@@ -122,8 +116,7 @@ class InstallationApi:
         self._gateway = gateway
         self._relay = relay
         self._status = status
-        relay.offer(INSTALLATION, self._summarize)
-        self.bounds: tuple[Bound, ...] = ((INSTALLATION, self._read),)
+        relay.offer(self.operations["read_installation"], self._summarize)
 
     async def _summarize(self, call: ReadCall) -> Reply:
         return Reply(self._summary(await self._status()).model_dump())
@@ -147,10 +140,17 @@ class InstallationApi:
             state = "not_ready"
         return _Summary(state=state, figures=_figures(status), absent=absent[:MAX_ABSENT])
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/installation", ResponseSpec(200, "The installation.", Installation))
+    async def read_installation(self, call: Call) -> Reply:
+        """All clusters and gateways.
+
+        Queries every gateway over NATS, and waits up to 1.5 s for their answers.
+        """
         watch = self._gateway.watch
         summaries: dict[str, _Summary] = {}
-        for name, body in (await self._relay.survey(INSTALLATION, {})).items():
+        for name, body in (
+            await self._relay.survey(self.operations["read_installation"], {})
+        ).items():
             try:
                 summaries[name] = _Summary.model_validate(body)
             except ValidationError:

@@ -10,7 +10,13 @@ from smartgw.base.hostnames import canonical_hostname
 from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Model, Time
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import not_stored
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
 from smartgw.features.probes.findings import fingerprint
@@ -86,58 +92,8 @@ class CertificateList(Model):
     )
 
 
-LIST_CERTIFICATES = Operation(
-    "list_certificates",
-    "GET",
-    "/api/v3/certificates",
-    "Certificates that the gateways share",
-    "Those of `certs.files` are not among them.",
-    "certificates",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "The certificates.", CertificateList),
-        ResponseSpec(404, "No authority is named in the settings.", models.Error),
-    ),
-    query=RootOf,
-)
-RENEW_CERTIFICATE = Operation(
-    "renew_certificate",
-    "POST",
-    "/api/v3/certificates/{hostname}/renew",
-    "Order a new certificate now",
-    "With a new private key. The old one serves until the new one is there.",
-    "certificates",
-    Access.SERVICE,
-    (
-        ResponseSpec(204, "It will be ordered."),
-        ResponseSpec(404, "There is none of this name.", models.Error),
-        ResponseSpec(409, "It is being ordered.", models.Error),
-        ResponseSpec(503, "The state is not there.", models.Error),
-    ),
-)
-
-
-REPLACE_CERTIFICATE = Operation(
-    "replace_certificate",
-    "PUT",
-    "/api/v3/certificates/{hostname}",
-    "Bring a certificate of your own",
-    "All gateways serve it within seconds, also for a hostname whose traffic comes later. They "
-    "order one themselves when a sixth of its life is left.",
-    "certificates",
-    Access.SERVICE,
-    (
-        ResponseSpec(204, "It is in force."),
-        ResponseSpec(400, "It has a fault, which `fault` names.", models.Error),
-        ResponseSpec(409, "Another one was stored at the same moment.", models.Error),
-        ResponseSpec(503, "The state is not there.", models.Error),
-    ),
-    body=CertificateWrite,
-)
-
-
-class CertificateControl:
-    """The operations are in `bounds`.
+class CertificateControl(Endpoints, tag="certificates"):
+    """Lists, renews and replaces certificates.
 
     `certificates` returns the object that orders certificates.
     """
@@ -147,11 +103,6 @@ class CertificateControl:
     ) -> None:
         self._certificates = certificates
         self._audit = audit
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_CERTIFICATES, self._list),
-            (RENEW_CERTIFICATE, self._renew),
-            (REPLACE_CERTIFICATE, self._replace),
-        )
 
     def _orders(self) -> "OrderedCertificates":
         orders = self._certificates()
@@ -160,7 +111,18 @@ class CertificateControl:
             raise ApiError(404, "no_authority", message)
         return orders
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/certificates",
+        ResponseSpec(200, "The certificates.", CertificateList),
+        ResponseSpec(404, "No authority is named in the settings.", models.Error),
+        query=RootOf,
+    )
+    async def list_certificates(self, call: Call) -> Reply:
+        """Certificates that the gateways share.
+
+        Those of `certs.files` are not among them.
+        """
         orders = self._orders()
         query: RootOf = call.query
         signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
@@ -178,7 +140,19 @@ class CertificateControl:
             }
         )
 
-    async def _renew(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/certificates/{hostname}/renew",
+        ResponseSpec(204, "It will be ordered."),
+        ResponseSpec(404, "There is none of this name.", models.Error),
+        ResponseSpec(409, "It is being ordered.", models.Error),
+        ResponseSpec(503, "The state is not there.", models.Error),
+    )
+    async def renew_certificate(self, call: Call) -> Reply:
+        """Order a new certificate now.
+
+        With a new private key. The old one serves until the new one is there.
+        """
         name = call.path["hostname"].lower()
         try:
             known = await self._orders().runner.renew(name)
@@ -192,7 +166,21 @@ class CertificateControl:
         await self._note(call, "certificate.renew", name)
         return Reply(None, 204)
 
-    async def _replace(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/certificates/{hostname}",
+        ResponseSpec(204, "It is in force."),
+        ResponseSpec(400, "It has a fault, which `fault` names.", models.Error),
+        ResponseSpec(409, "Another one was stored at the same moment.", models.Error),
+        ResponseSpec(503, "The state is not there.", models.Error),
+        body=CertificateWrite,
+    )
+    async def replace_certificate(self, call: Call) -> Reply:
+        """Bring a certificate of your own.
+
+        All gateways serve it within seconds, also for a hostname whose traffic comes later. They
+        order one themselves when a sixth of its life is left.
+        """
         # Late, for reading certificates takes memory that most gateways need not spend.
         from smartgw_certs.checks import REMEDIES, CertificateRefused
 

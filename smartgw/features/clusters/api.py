@@ -15,7 +15,14 @@ from smartgw.control.api.fields import Page as Page
 from smartgw.control.api.fields import PageSize as PageSize
 from smartgw.control.api.fields import Time as Time
 from smartgw.control.api.fields import unix_of as unix_of
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Access,
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.responses import ApiError, parameter
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import Mode
@@ -67,42 +74,26 @@ class Owner(Model):
     mode: Literal["none", "fresh", "grace", "unknown"] = Field(examples=["fresh"])
 
 
-CLUSTERS = Operation(
-    "discover_clusters",
-    "GET",
-    PATH,
-    "Clusters",
-    "The list of clusters that is in force, and how old it is, in Age.",
-    "discovery",
-    Access.OPEN,
-    (
-        ResponseSpec(200, "The list.", ClusterListing),
-        ResponseSpec(404, "This gateway has no directory of clusters.", models.Error),
-        ResponseSpec(503, "No list is in force: owners are unknown.", models.Error),
-    ),
-)
-OWNER = Operation(
-    "discover_owner",
-    "GET",
-    "/api/v3/discovery/owner",
-    "The owner of an app",
-    "The cluster that answers for an app when it can; any other passes requests on to it.",
-    "discovery",
-    Access.OPEN,
-    (ResponseSpec(200, "The owner, null when it is unknown.", Owner),),
-    query=OwnerOf,
-)
-
-
-class ClustersApi:
-    """The operations are in `bounds`."""
+class ClustersApi(Endpoints, tag="discovery"):
+    """The directory of clusters, and the owners of apps."""
 
     def __init__(self, directory: DirectoryFollower) -> None:
         self._directory = directory
         self._made: tuple[ClusterList, bytes] | None = None
-        self.bounds: tuple[Bound, ...] = ((CLUSTERS, self._clusters), (OWNER, self._owner))
 
-    async def _clusters(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        PATH,
+        ResponseSpec(200, "The list.", ClusterListing),
+        ResponseSpec(404, "This gateway has no directory of clusters.", models.Error),
+        ResponseSpec(503, "No list is in force: owners are unknown.", models.Error),
+        access=Access.OPEN,
+    )
+    async def discover_clusters(self, call: Call) -> web.Response:
+        """Clusters.
+
+        The list of clusters that is in force, and how old it is, in Age.
+        """
         directory = self._directory
         if directory.view.mode is Mode.NONE:
             message = "this gateway has no directory of clusters; it serves one alone"
@@ -116,7 +107,18 @@ class ClustersApi:
         fields: Mapping[str, str] = {"Age": str(math.ceil(age))}
         return web.Response(body=self._made[1], content_type="application/json", headers=fields)
 
-    async def _owner(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/discovery/owner",
+        ResponseSpec(200, "The owner, null when it is unknown.", Owner),
+        access=Access.OPEN,
+        query=OwnerOf,
+    )
+    async def discover_owner(self, call: Call) -> Reply:
+        """The owner of an app.
+
+        The cluster that answers for an app when it can; any other passes requests on to it.
+        """
         query: OwnerOf = call.query
         app_id = parameter(check_app_id, query.app, "app")
         view = self._directory.view

@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
@@ -25,10 +26,13 @@ from smartgw.control.api.operations import (
     AccessGuard,
     Bound,
     Call,
+    Do,
+    Endpoints,
     Operation,
     Reply,
     ResponseSpec,
     arguments,
+    endpoint,
     response_of,
 )
 from smartgw.control.api.resources import first_rows
@@ -210,52 +214,23 @@ class ClusterOverview(models.Model):
     hosts: int = Field(examples=[43])
 
 
-APP_ROWS = Operation(
-    "overview_apps",
-    "GET",
-    f"{_BASE}overview/apps",
-    "Apps, what is wrong first",
-    "Registered apps and announced ones, with their hosts and the requests of the last minute.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The first rows.", AppRows),),
-    query=TablePart,
-)
-HOST_ROWS = Operation(
-    "overview_hosts",
-    "GET",
-    f"{_BASE}overview/hosts",
-    "Hosts, what is wrong first",
-    "The hosts of this cluster, with the requests of the last minute.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The first rows.", HostRows),),
-    query=HostTablePart,
-)
-CLUSTER_ROWS = Operation(
-    "overview_clusters",
-    "GET",
-    f"{_BASE}overview/clusters",
-    "Clusters and gateways",
-    "Their states and versions, and who forwards how much to whom.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The clusters.", ClusterOverview),),
-)
-
-
-class OverviewApi:
-    """The tables of the page. The operations are in `bounds`."""
+class OverviewApi(Endpoints, tag="gateway"):
+    """The tables of the page."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
-        self.bounds: tuple[Bound, ...] = (
-            (APP_ROWS, self._apps),
-            (HOST_ROWS, self._hosts),
-            (CLUSTER_ROWS, self._clusters),
-        )
 
-    async def _apps(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        f"{_BASE}overview/apps",
+        ResponseSpec(200, "The first rows.", AppRows),
+        query=TablePart,
+    )
+    async def overview_apps(self, call: Call) -> Reply:
+        """Apps, what is wrong first.
+
+        Registered apps and announced ones, with their hosts and the requests of the last minute.
+        """
         asked: TablePart = call.query
         gateway, wrong = self._gateway, dict[str, Severity]()
         for one in gateway.watch.problems():
@@ -274,7 +249,17 @@ class OverviewApi:
             await _first(name="apps", rows=table.all(), table=table, asked=asked, make=table.row)
         )
 
-    async def _hosts(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        f"{_BASE}overview/hosts",
+        ResponseSpec(200, "The first rows.", HostRows),
+        query=HostTablePart,
+    )
+    async def overview_hosts(self, call: Call) -> Reply:
+        """Hosts, what is wrong first.
+
+        The hosts of this cluster, with the requests of the last minute.
+        """
         asked: HostTablePart = call.query
         table = HostTable(self._gateway.watch.traffic)
         feature = self._gateway.feature(HostsFeature)
@@ -287,7 +272,14 @@ class OverviewApi:
 
         return Reply(await _first(name="hosts", rows=hosts, table=table, asked=asked, make=row))
 
-    async def _clusters(self, call: Call) -> Reply:
+    @endpoint(
+        "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)
+    )
+    async def overview_clusters(self, call: Call) -> Reply:
+        """Clusters and gateways.
+
+        Their states and versions, and who forwards how much to whom.
+        """
         gateway = self._gateway
         watch, readiness = gateway.watch, gateway.readiness.check()
         reports = watch.gateways()
@@ -387,25 +379,6 @@ class Followed(models.Model):
     )
 
 
-LIVE = Operation(
-    "follow",
-    "GET",
-    f"{_BASE}live",
-    "Answers of other operations, again when they change",
-    'Server-sent events: `{"time": ..., "may_write": ..., "answers": {PATH: ANSWER}}`. The first '
-    "one has all answers, the others those that have changed since, at most once a second. Who "
-    "reads slowly gets the newest only. Durations alone are no change.",
-    "gateway",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "The events."),
-        ResponseSpec(503, f"{MAX_STREAMS} streams are open, or the gateway ends.", models.Error),
-    ),
-    query=Followed,
-    media_type="text/event-stream",
-)
-
-
 @dataclass(slots=True)
 class _Answer:
     """The answer of an operation, for all streams that follow it.
@@ -425,29 +398,47 @@ class _Answer:
     seconds: float = 0.0
 
 
-class LiveStreams:
+class LiveStreams(Endpoints, tag="gateway"):
     """Streams the answers of these operations, as far as they are JSON and free of charge."""
 
-    def __init__(self, bounds: Iterable[Bound]) -> None:
-        self._reads = [
-            (operation.pattern, operation, do)
-            for operation, do in bounds
-            if (operation.method, operation.media_type) == ("GET", "application/json")
-            and not operation.metered
-            and operation.needs is Right.READ
-        ]
+    def __init__(self, routes: Callable[[], Iterable[Bound]]) -> None:
+        self._routes = routes
         self._answers: dict[tuple[str | None, str], _Answer] = {}
         self._open = 0
         self._rested = 0.0
         self._making = asyncio.Lock()
         self._ending = asyncio.Event()
 
+    @cached_property
+    def _reads(self) -> list[tuple[re.Pattern[str], Operation, Do]]:
+        return [
+            (operation.pattern, operation, do)
+            for operation, do in self._routes()
+            if (operation.method, operation.media_type) == ("GET", "application/json")
+            and not (operation.metered or operation.internal)
+            and operation.needs is Right.READ
+        ]
+
     async def end(self, application: web.Application) -> None:
         """End all streams, so that their pages turn to the next generation."""
         self._ending.set()
 
-    async def stream(self, call: Call) -> web.StreamResponse:
-        """Answer a request for a stream, until its reader has gone."""
+    @endpoint(
+        "GET",
+        f"{_BASE}live",
+        ResponseSpec(200, "The events."),
+        ResponseSpec(503, f"{MAX_STREAMS} streams are open, or the gateway ends.", models.Error),
+        query=Followed,
+        media_type="text/event-stream",
+        internal=True,
+    )
+    async def follow(self, call: Call) -> web.StreamResponse:
+        """Answers of other operations, again when they change.
+
+        Server-sent events: `{"time": ..., "may_write": ..., "answers": {PATH: ANSWER}}`. The first
+        one has all answers, the others those that have changed since, at most once a second. Who
+        reads slowly gets the newest only. Durations alone are no change.
+        """
         request, paths = call.request, tuple(dict.fromkeys(call.query.of.split()))
         if len(paths) > MAX_FOLLOWED:
             message = f"of: a stream has {MAX_FOLLOWED} answers at most"
@@ -456,7 +447,7 @@ class LiveStreams:
             why = "the gateway ends" if self._ending.is_set() else f"{MAX_STREAMS} pages are open"
             raise ApiError(503, "no_stream", f"{why}; ask again", fields={"Retry-After": "5"})
         # A proxy in front would collect the events.
-        fields = {"Content-Type": LIVE.media_type, "X-Accel-Buffering": "no"}
+        fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         response = web.StreamResponse(headers=fields)
         add_fields(response, request)
         # By address, for one of them is explained to each caller as if it sent the request.

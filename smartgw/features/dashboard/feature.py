@@ -8,7 +8,7 @@ from aiohttp.typedefs import Handler
 
 from smartgw.control.api.operations import AccessGuard, Bound
 from smartgw.control.feature import Feature
-from smartgw.features.dashboard.api import LIVE, LiveStreams, OverviewApi, answer
+from smartgw.features.dashboard.api import LiveStreams, OverviewApi, answer
 
 
 @web.middleware
@@ -28,13 +28,10 @@ class DashboardFeature(Feature):
 
     @cached_property
     def _streams(self) -> LiveStreams:
-        return LiveStreams(self.context.api.routes)
+        return LiveStreams(lambda: self.context.api.routes)
 
     def routes(self) -> Iterable[Bound]:
-        return OverviewApi(self.context).bounds
-
-    def internal_routes(self) -> Iterable[Bound]:
-        return ((LIVE, self._streams.stream),)
+        return (*OverviewApi(self.context).bounds, *self._streams.bounds)
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         page = partial(answer, guard=guard, sign_in=self.context.credentials.page)

@@ -21,9 +21,11 @@ from smartgw.control.api.operations import (
     Bound,
     Call,
     Do,
+    Endpoints,
     Operation,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.quotas import Metering
 from smartgw.control.api.resources import (
@@ -80,79 +82,9 @@ _AWAY = ResponseSpec(
 _UNKNOWN = ResponseSpec(404, "The app has no such domain.", models.Error)
 _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
 
-LIST_DOMAINS = Operation(
-    "list_domains",
-    "GET",
-    "/api/v3/domains",
-    "Domains that apps have claimed",
-    "By domain. Exact hostnames that a service wrote into an app are not among them.",
-    "domains",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of domains.", DomainList), _AWAY),
-    query=DomainsPage,
-    about=About.TENANTS,
-)
-READ_DOMAIN = Operation(
-    "read_domain",
-    "GET",
-    _PATH,
-    "One domain of an app",
-    "The records to set, what each cluster sees, and what is missing.",
-    "domains",
-    Access.SERVICE,
-    (ResponseSpec(200, "The domain.", Domain), _UNKNOWN, _AWAY),
-    versioned=True,
-)
-PUT_DOMAIN = Operation(
-    "put_domain",
-    "PUT",
-    _PATH,
-    "Claim a domain for an app",
-    "It is served at every gateway within two seconds of its proof. Safe to repeat: the records "
-    "stay the same. A domain that another app has moves once this app has proven it by DNS.",
-    "domains",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Claimed before.", Domain),
-        ResponseSpec(201, "Claimed.", Domain),
-        ResponseSpec(403, "A session asks for what only services may.", models.Error),
-        ResponseSpec(404, "The app is not registered.", models.Error),
-        ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
-        _AWAY,
-    ),
-    body=DomainWrite,
-)
-CHECK_DOMAIN = Operation(
-    "check_domain",
-    "POST",
-    f"{_PATH}/check",
-    "Look at the proof of a domain now",
-    "For whoever has just changed the DNS: once in 10 s a domain. Answers with what was seen.",
-    "domains",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "What was seen.", Domain),
-        _UNKNOWN,
-        ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
-        _AWAY,
-    ),
-)
-DELETE_DOMAIN = Operation(
-    "delete_domain",
-    "DELETE",
-    _PATH,
-    "Release a domain",
-    "It is served no more. Claimed again within 30 days it has the same records.",
-    "domains",
-    Access.SERVICE,
-    (ResponseSpec(204, "It is released."), _UNKNOWN, _AWAY),
-)
 
-
-class Domains:
-    """`bounds` are the operations of services with what they do, `for_sessions` those that
-    signed-in sessions may call, too: none without a `metering` to charge them.
-    """
+class Domains(Endpoints, tag="domains"):
+    """The custom domains of apps. With `metering`, sessions may read, claim and check them."""
 
     def __init__(
         self,
@@ -170,22 +102,26 @@ class Domains:
             name="domain",
             shown=self._json,
         )
-        asking: tuple[Bound, ...] = (
-            (READ_DOMAIN, self._read),
-            (PUT_DOMAIN, self._put),
-            (CHECK_DOMAIN, self._check),
-        )
-        self.for_sessions: tuple[Bound, ...] = ()
         if metering is not None:
-            self.for_sessions = tuple(_for_sessions(*bound, metering) for bound in asking)
-            asking = ()
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_DOMAINS, self._list),
-            *asking,
-            (DELETE_DOMAIN, self._delete),
-        )
+            shared = (self.read_domain, self.put_domain, self.check_domain)
+            self.bounds = tuple(
+                _for_sessions(operation, do, metering) if do in shared else (operation, do)
+                for operation, do in self.bounds
+            )
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/domains",
+        ResponseSpec(200, "A page of domains.", DomainList),
+        _AWAY,
+        query=DomainsPage,
+        about=About.TENANTS,
+    )
+    async def list_domains(self, call: Call) -> Reply:
+        """Domains that apps have claimed.
+
+        By domain. Exact hostnames that a service wrote into an app are not among them.
+        """
         page: DomainsPage = call.query
         await _read_suffixes()
 
@@ -198,11 +134,34 @@ class Domains:
 
         return await self._records.page(call, "domains", wanted)
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint(
+        "GET", _PATH, ResponseSpec(200, "The domain.", Domain), _UNKNOWN, _AWAY, versioned=True
+    )
+    async def read_domain(self, call: Call) -> Reply:
+        """One domain of an app.
+
+        The records to set, what each cluster sees, and what is missing.
+        """
         app_id, domain = await self._subject(call)
         return self._records.read(call, domain_key(domain, app_id), domain)
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        _PATH,
+        ResponseSpec(200, "Claimed before.", Domain),
+        ResponseSpec(201, "Claimed.", Domain),
+        ResponseSpec(403, "A session asks for what only services may.", models.Error),
+        ResponseSpec(404, "The app is not registered.", models.Error),
+        ResponseSpec(409, "Another app has the domain, and its proof still stands.", models.Error),
+        _AWAY,
+        body=DomainWrite,
+    )
+    async def put_domain(self, call: Call) -> Reply:
+        """Claim a domain for an app.
+
+        It is served at every gateway within two seconds of its proof. Safe to repeat: the records
+        stay the same. A domain that another app has moves once this app has proven it by DNS.
+        """
         app_id, domain = await self._subject(call)
         wanted: DomainWrite = call.body
         watcher, durable = self._known()
@@ -280,7 +239,19 @@ class Domains:
                 "records of smartgw there that are not this app's, and ask again"
             )
 
-    async def _check(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        f"{_PATH}/check",
+        ResponseSpec(200, "What was seen.", Domain),
+        _UNKNOWN,
+        ResponseSpec(429, "It was looked at less than 10 s ago.", models.Error),
+        _AWAY,
+    )
+    async def check_domain(self, call: Call) -> Reply:
+        """Look at the proof of a domain now.
+
+        For whoever has just changed the DNS: once in 10 s a domain. Answers with what was seen.
+        """
         app_id, domain = await self._subject(call)
         watcher, durable = self._known()
         key = domain_key(domain, app_id)
@@ -303,7 +274,12 @@ class Domains:
             raise not_stored(error) from None
         return self._records.read(call, key, domain)
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is released."), _UNKNOWN, _AWAY)
+    async def delete_domain(self, call: Call) -> Reply:
+        """Release a domain.
+
+        It is served no more. Claimed again within 30 days it has the same records.
+        """
         app_id, domain = await self._subject(call)
         _, durable = self._known()
         key = domain_key(domain, app_id)

@@ -41,7 +41,7 @@ class DomainsFeature(Feature):
         apps.explain_hostname = self._api.explain
 
     def routes(self) -> Iterable[Bound]:
-        return (*self._api.for_sessions, *self._api.bounds)
+        return self._api.bounds
 
     def apply(self, state: Desired, changed: StateDifference) -> None:
         needed = changed.of(DOMAINS) or changed.of(PROBERS) or self.running_watcher is not None

@@ -70,7 +70,7 @@ class HostsFeature(Feature):
 
     def routes(self) -> Iterable[Bound]:
         hosts = HostsApi(self.context, self.known, self.dialled)
-        return (*hosts.public, *hosts.bounds, *DrainApi(self.context, self.known).bounds)
+        return (*hosts.bounds, *DrainApi(self.context, self.known).bounds)
 
     async def load(self) -> None:
         context = self.context

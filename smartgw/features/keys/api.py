@@ -27,12 +27,11 @@ from smartgw.control.api.fields import (
 from smartgw.control.api.models import Error
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import DurableSource, Records, etag_of, first_rows, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
@@ -154,107 +153,61 @@ class RotationForm(Model):
 _AWAY = ResponseSpec(503, "The state is not known, or the change cannot be stored now.", Error)
 _CLASH = ResponseSpec(409, "It is revoked, or others changed it at once.", Error)
 
-LIST_KEYS = Operation(
-    "list_keys",
-    "GET",
-    "/api/v3/keys",
-    "API keys",
-    "Without their texts. Revoked ones are listed for 30 days.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of keys.", KeyList), _AWAY),
-    query=Page,
-    about=About.TENANTS,
-)
-CREATE_KEY = Operation(
-    "create_key",
-    "POST",
-    "/api/v3/keys",
-    "Make an API key",
-    "In force at every gateway within two seconds. Its text is in this answer and never again.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(201, "The key, with its text.", KeyMade), _CLASH, _AWAY),
-    body=KeyWrite,
-    about=About.TENANTS,
-)
-READ_KEY = Operation(
-    "read_key",
-    "GET",
-    "/api/v3/keys/{key_id}",
-    "One API key",
-    "Without its text.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(200, "The key.", KeyResource), _AWAY),
-    versioned=True,
-    about=About.TENANTS,
-)
-PUT_KEY = Operation(
-    "put_key",
-    "PUT",
-    "/api/v3/keys/{key_id}",
-    "Change what an API key opens",
-    "The whole is replaced, but its text stays. Safe to repeat.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(200, "The key.", KeyResource), _CLASH, _AWAY),
-    body=KeyWrite,
-    versioned=True,
-    about=About.TENANTS,
-)
-ROTATE_KEY = Operation(
-    "rotate_key",
-    "POST",
-    "/api/v3/keys/{key_id}/rotate",
-    "Give an API key another text",
-    "The text before counts for some time more, so that callers can change it one by one.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(200, "The key, with its new text.", KeyMade), _CLASH, _AWAY),
-    body=RotationForm,
-    versioned=True,
-    about=About.TENANTS,
-)
-REVOKE_KEY = Operation(
-    "revoke_key",
-    "DELETE",
-    "/api/v3/keys/{key_id}",
-    "Revoke an API key",
-    "Refused at every gateway within two seconds, and its WebSockets are closed.",
-    "keys",
-    Access.SERVICE,
-    (ResponseSpec(204, "It is revoked."), _CLASH, _AWAY),
-    versioned=True,
-    about=About.TENANTS,
-)
 
-
-class KeysApi:
-    """The operations are in `bounds`. `durable` returns the store, or None without one."""
+class KeysApi(Endpoints, tag="keys"):
+    """API keys. `durable` returns the store, or None without one."""
 
     def __init__(self, durable: DurableSource, audit: Audit) -> None:
         self._durable = durable
         self._next_scan = 0.0
         self._keys = Records(durable, audit, kind=KEYS, name="key", shown=_key_json)
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_KEYS, self._list),
-            (CREATE_KEY, self._create),
-            (READ_KEY, self._read),
-            (PUT_KEY, self._put),
-            (ROTATE_KEY, self._rotate),
-            (REVOKE_KEY, self._revoke),
-        )
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/keys",
+        ResponseSpec(200, "A page of keys.", KeyList),
+        _AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_keys(self, call: Call) -> Reply:
+        """API keys.
+
+        Without their texts. Revoked ones are listed for 30 days.
+        """
         oldest = time.time() - LISTED_SECONDS
         return await self._keys.page(call, "keys", lambda record: not _is_over(record, oldest))
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/keys/{key_id}",
+        ResponseSpec(200, "The key.", KeyResource),
+        _AWAY,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def read_key(self, call: Call) -> Reply:
+        """One API key.
+
+        Without its text.
+        """
         key_id = _key_id(call)
         return self._keys.read(call, key_key(key_id), key_id)
 
-    async def _create(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/keys",
+        ResponseSpec(201, "The key, with its text.", KeyMade),
+        _CLASH,
+        _AWAY,
+        body=KeyWrite,
+        about=About.TENANTS,
+    )
+    async def create_key(self, call: Call) -> Reply:
+        """Make an API key.
+
+        In force at every gateway within two seconds. Its text is in this answer and never again.
+        """
         key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
         text = _new_text(key_id)
         key = _written(ApiKey(key_id, digest_of(text), ()), call)
@@ -264,10 +217,38 @@ class KeysApi:
         reply = await self._keys.put(call, key, {"key_id": key_id})
         return _with_text(reply, text)
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/keys/{key_id}",
+        ResponseSpec(200, "The key.", KeyResource),
+        _CLASH,
+        _AWAY,
+        body=KeyWrite,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def put_key(self, call: Call) -> Reply:
+        """Change what an API key opens.
+
+        The whole is replaced, but its text stays. Safe to repeat.
+        """
         return await self._change(call, lambda key: _written(key, call))
 
-    async def _rotate(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/keys/{key_id}/rotate",
+        ResponseSpec(200, "The key, with its new text.", KeyMade),
+        _CLASH,
+        _AWAY,
+        body=RotationForm,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def rotate_key(self, call: Call) -> Reply:
+        """Give an API key another text.
+
+        The text before counts for some time more, so that callers can change it one by one.
+        """
         wanted: RotationForm = call.body
         text = _new_text(_key_id(call))
         until = time.time() + wanted.overlap
@@ -277,7 +258,20 @@ class KeysApi:
 
         return _with_text(await self._change(call, rotated), text)
 
-    async def _revoke(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        "/api/v3/keys/{key_id}",
+        ResponseSpec(204, "It is revoked."),
+        _CLASH,
+        _AWAY,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def revoke_key(self, call: Call) -> Reply:
+        """Revoke an API key.
+
+        Refused at every gateway within two seconds, and its WebSockets are closed.
+        """
         now = time.time()
 
         def revoked(record: Record | None) -> Record:

@@ -13,12 +13,11 @@ from smartgw.control.api import models
 from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.responses import ApiError
 from smartgw.features.metering.ledger import KEPT_DAYS, UsageLedger, UsageUnavailable, today
@@ -139,34 +138,27 @@ class UsagePage(Model):
     )
 
 
-USAGE = Operation(
-    "usage",
-    "GET",
-    "/api/v3/usage",
-    "Usage by day, app, caller and model",
-    "Covers all clusters, for apps that identify callers or have budgets. It is a few seconds "
-    f"behind, and kept for {KEPT_DAYS} days. A tenant's token sees only that tenant's usage.",
-    "apps",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "The usage.", UsagePage),
-        ResponseSpec(503, "The shared state cannot be read now.", models.Error),
-    ),
-    query=UsageOf,
-    about=About.TENANTS,
-)
-
-
-class UsageApi:
-    """The operation is in `bounds`. `ledger` returns the usage of this gateway's lifetime."""
+class UsageApi(Endpoints, tag="apps"):
+    """Usage reports. `ledger` returns the usage of this gateway's lifetime."""
 
     def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
         self._ledger = ledger
         # Each report reads the documents of all tenants, so tenants get one report at a time.
         self._tenants_turn = asyncio.Lock()
-        self.bounds: tuple[Bound, ...] = ((USAGE, self._usage),)
 
-    async def _usage(self, call: Call) -> Reply | web.Response:
+    @endpoint(
+        "GET",
+        "/api/v3/usage",
+        ResponseSpec(200, "The usage.", UsagePage),
+        ResponseSpec(503, "The shared state cannot be read now.", models.Error),
+        description="Covers all clusters, for apps that identify callers or have budgets. It is a "
+        f"few seconds behind, and kept for {KEPT_DAYS} days. A tenant's token sees "
+        "only that tenant's usage.",
+        query=UsageOf,
+        about=About.TENANTS,
+    )
+    async def usage(self, call: Call) -> Reply | web.Response:
+        """Usage by day, app, caller and model."""
         call.need()
         query: Any = call.query
         last = date.fromisoformat(query.to) if query.to else today()

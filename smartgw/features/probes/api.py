@@ -9,7 +9,13 @@ from pydantic import Field
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.control.api import models
 from smartgw.control.api.fields import Model
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import unavailable
 from smartgw.control.api.responses import ApiError
 from smartgw.features.probes.data.nonce import PATH
@@ -58,39 +64,33 @@ class ProbeList(Model):
 
 
 _STARTING = ResponseSpec(503, "The gateway is starting.", models.Error)
-LIST = Operation(
-    "list_probes",
-    "GET",
-    "/api/v3/probes",
-    "What changed hostnames really serve",
-    "This gateway looks at each hostname that is new or has a new certificate, until it fits.",
-    "changes",
-    Access.SERVICE,
-    (ResponseSpec(200, "The last results.", ProbeList), _STARTING),
-)
-TICKET = Operation(
-    "probe_ticket",
-    "GET",
-    "/api/v3/probes/{hostname}/ticket",
-    "A nonce for a look from outside",
-    "For a minute at least, each gateway answers it with its name and its generation.",
-    "changes",
-    Access.SERVICE,
-    (ResponseSpec(200, "The nonce, and what is expected.", ProbeTicketView), _STARTING),
-)
 
 
-class ProbesApi:
-    """The operations are in `bounds`."""
+class ProbesApi(Endpoints, tag="changes"):
+    """Probes of hostnames."""
 
     def __init__(self, service: Callable[[], Probes | None]) -> None:
         self._service = service
-        self.bounds: tuple[Bound, ...] = ((LIST, self._list), (TICKET, self._ticket))
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/probes", ResponseSpec(200, "The last results.", ProbeList), _STARTING)
+    async def list_probes(self, call: Call) -> Reply:
+        """What changed hostnames really serve.
+
+        This gateway looks at each hostname that is new or has a new certificate, until it fits.
+        """
         return Reply({"probes": self._probes().results()})
 
-    async def _ticket(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/probes/{hostname}/ticket",
+        ResponseSpec(200, "The nonce, and what is expected.", ProbeTicketView),
+        _STARTING,
+    )
+    async def probe_ticket(self, call: Call) -> Reply:
+        """A nonce for a look from outside.
+
+        For a minute at least, each gateway answers it with its name and its generation.
+        """
         try:
             hostname = canonical_hostname(call.path["hostname"])
         except ValueError as error:

@@ -43,7 +43,7 @@ class RemoteFeature(Feature):
     def routes(self) -> Iterable[Bound]:
         bundles = BundlesApi(self.context)
         registrations = RegistrationsApi(self.context, self.context.audit)
-        return (*bundles.for_gateways, *registrations.bounds, *bundles.bounds)
+        return (*registrations.bounds, *bundles.bounds)
 
     async def load(self) -> None:
         if self._state is not None:

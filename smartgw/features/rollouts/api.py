@@ -15,11 +15,12 @@ from smartgw.control.api.fields import Model
 from smartgw.control.api.operations import (
     About,
     Access,
-    Bound,
     Call,
+    Endpoints,
     Operation,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import no_state, not_stored
 from smartgw.control.api.responses import ApiError, BadBody, rfc3339
@@ -85,41 +86,6 @@ class GoneGateway(Model):
     )
 
 
-LIST = Operation(
-    "list_rollouts",
-    "GET",
-    "/api/v3/rollouts",
-    "The rollouts",
-    f"Those under way and the last {MAX_KEPT}. A change with `rollout` makes one.",
-    "changes",
-    Access.SERVICE,
-    (ResponseSpec(200, "The rollouts.", RolloutList), _AWAY),
-    about=About.TENANTS,
-)
-SHOW = Operation(
-    "get_rollout",
-    "GET",
-    "/api/v3/rollouts/{rollout_id}",
-    "A rollout",
-    "Its state, the answer of each gateway, and the traffic under the old and the new rules.",
-    "changes",
-    Access.SERVICE,
-    (_SHOWN, _MISSING, _AWAY),
-    about=About.TENANTS,
-)
-REMOVE = Operation(
-    "remove_from_rollout",
-    "POST",
-    f"{SHOW.path}/remove",
-    "Let a rollout go on without a gateway that is gone",
-    "It must have been silent for 60 s, or for `answer_within` if that is less: else 409 "
-    "`not_silent`. If it returns, it belongs to the last wave.",
-    "changes",
-    Access.SERVICE,
-    (_SHOWN, _MISSING, _REFUSED, _AWAY),
-    query=GoneGateway,
-    right=Right.ROLLOUT,
-)
 _ACTS: Final = {
     "approve": "The caller counts once. Its author gets 409 `own_change`.",
     "start": "Tells the first wave. Without enough approvals this is 409 `not_approved`.",
@@ -139,7 +105,7 @@ def _operation(act: str) -> Operation:
     return Operation(
         f"{act}_rollout",
         "POST",
-        f"{SHOW.path}/{act}",
+        f"/api/v3/rollouts/{{rollout_id}}/{act}",
         f"{act.capitalize()} a rollout",
         f"{_ACTS[act]} After its end, each act is 409 `over`.",
         "changes",
@@ -151,19 +117,14 @@ def _operation(act: str) -> Operation:
     )
 
 
-class RolloutsApi:
-    """The operations are in `bounds`."""
+class RolloutsApi(Endpoints, tag="changes"):
+    """Staged rollouts."""
 
     def __init__(self, gateway: Context, service: Callable[[], Rollouts | None]) -> None:
         self._gateway = gateway
         self._service = service
         self._audit = gateway.audit
-        self.bounds: tuple[Bound, ...] = (
-            (LIST, self._list),
-            (SHOW, self._show),
-            (REMOVE, self._remove),
-            *((_operation(act), partial(self._act, act)) for act in _ACTS),
-        )
+        self.bounds += tuple((_operation(act), partial(self._act, act)) for act in _ACTS)
 
     async def open(
         self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
@@ -242,14 +203,28 @@ class RolloutsApi:
     def _split(self, desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
         return split(desired, change, announced=self._gateway.settings.apps == "announced")
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/rollouts",
+        ResponseSpec(200, "The rollouts.", RolloutList),
+        _AWAY,
+        description=f"Those under way and the last {MAX_KEPT}. A change with `rollout` makes one.",
+        about=About.TENANTS,
+    )
+    async def list_rollouts(self, call: Call) -> Reply:
+        """The rollouts."""
         call.need()
         durable, rollouts = self._parts()
         desired = durable.desired
         seen = (one for one in rollouts_in(desired) if _sees(call, one))
         return Reply({"rollouts": [_summary(call, one, desired, rollouts.hearing) for one in seen]})
 
-    async def _show(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/rollouts/{rollout_id}", _SHOWN, _MISSING, _AWAY, about=About.TENANTS)
+    async def get_rollout(self, call: Call) -> Reply:
+        """A rollout.
+
+        Its state, the answer of each gateway, and the traffic under the old and the new rules.
+        """
         with contextlib.suppress(ApiError):
             return Reply(self._view(call, self._find(call)))
         # Another gateway may have made it a moment ago.
@@ -265,7 +240,23 @@ class RolloutsApi:
 
         return await self._steer(call, act, do)
 
-    async def _remove(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/rollouts/{rollout_id}/remove",
+        _SHOWN,
+        _MISSING,
+        _REFUSED,
+        _AWAY,
+        query=GoneGateway,
+        right=Right.ROLLOUT,
+    )
+    async def remove_from_rollout(self, call: Call) -> Reply:
+        """Let a rollout go on without a gateway that is gone.
+
+        It must have been silent for 60 s, or for `answer_within` if that is less: else 409
+        `not_silent`. If it returns, it belongs to the last wave.
+        """
+
         def do(machine: RolloutMachine, rollout: Rollout) -> None:
             self._parts()[1].hearing.remove(machine, rollout, call.query.gateway, time.monotonic())
 

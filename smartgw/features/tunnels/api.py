@@ -6,7 +6,13 @@ from typing import Final
 from pydantic import Field
 
 from smartgw.control.api import models
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.context import Context
 from smartgw.features.tunnels.key_rotation import PinState
 from smartgw.features.tunnels.service import HostTunnels
@@ -36,27 +42,19 @@ class ClusterKeys(models.Model):
     open_tokens: list[str] = Field(description="The first 1,000 tokens that can enroll a host.")
 
 
-CLUSTER_KEYS: Final = Operation(
-    "read_cluster_keys",
-    "GET",
-    "/api/v3/cluster-keys",
-    "Progress of a key rotation",
-    "The cluster's keys, and the tunnel hosts, connected or not, that have not stored them.",
-    "hosts",
-    Access.SERVICE,
-    (ResponseSpec(200, "The keys and hosts.", ClusterKeys),),
-)
-
-
-class ClusterKeysApi:
-    """The operation is in `bounds`."""
+class ClusterKeysApi(Endpoints, tag="hosts"):
+    """The keys that hosts pin for a cluster."""
 
     def __init__(self, gateway: Context, tunnels: HostTunnels) -> None:
         self._gateway = gateway
         self._tunnels = tunnels
-        self.bounds: tuple[Bound, ...] = ((CLUSTER_KEYS, self._read),)
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/cluster-keys", ResponseSpec(200, "The keys and hosts.", ClusterKeys))
+    async def read_cluster_keys(self, call: Call) -> Reply:
+        """Progress of a key rotation.
+
+        The cluster's keys, and the tunnel hosts, connected or not, that have not stored them.
+        """
         tunnels = self._tunnels
         hosts = tunnels.host_pins()
         counts = Counter(host.state for host in hosts)

@@ -14,7 +14,7 @@ from smartgw.base.settings.core import AuthConfig
 from smartgw.base.settings.limits import RatesConfig
 from smartgw.control.api.application import application
 from smartgw.control.api.authentication import Credentials
-from smartgw.control.api.operations import AccessGuard
+from smartgw.control.api.operations import Access, AccessGuard
 from smartgw.control.api.operator import Operator
 from smartgw.control.api.quotas import Metering, ServiceRates
 from smartgw.features.hosts.api import hosts as hosts_api
@@ -62,7 +62,8 @@ class Api:
 async def api(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
     api = Api()
     monkeypatch.setattr(hosts_api, "time", SimpleNamespace(monotonic=lambda: api.now))
-    discovery = HostsApi(Mock(), known=Mock(all=api.gateway.hosts), dialled=Mock()).public
+    hosts = HostsApi(Mock(), known=Mock(all=api.gateway.hosts), dialled=Mock())
+    discovery = [bound for bound in hosts.bounds if bound[0].access is Access.OPEN]
     services = ServiceRates(RatesConfig)
     guard = AccessGuard(Credentials(AuthConfig(), Operator()), services, internal=False)
     metering = Metering(memory_meter, RatesConfig, services)

@@ -13,9 +13,9 @@ from smartgw.control.api.operations import AccessGuard, Operation
 from smartgw.control.api.resources import first_rows
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import register
-from smartgw.features.domains.api import PUT_DOMAIN
+from smartgw.features.domains.api import Domains
 from smartgw.features.keys import api as keys
-from smartgw.features.remote.api.bundles import POLL
+from smartgw.features.remote.api.bundles import BundlesApi
 from smartgw.features.remote.records import GatewayApart
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -23,6 +23,8 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.desired import Desired
 from smartgw.state.kinds import Record, key_of
 
+PUT_DOMAIN = Domains.operations["put_domain"]
+POLL = BundlesApi.operations["poll_bundle"]
 SESSION = Caller(Role.SESSION, "login", "anna", "anna")
 ACME = Caller(Role.SERVICE, "ci", "ci", "ci", rights=ServiceRights(frozenset({"acme"})))
 CLAIM = "/api/v3/apps/{}/domains/www.example.org"

@@ -9,12 +9,11 @@ from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter, rfc3339
@@ -48,158 +47,9 @@ _TAKEN = ResponseSpec(409, "A name is another app's, or others changed it at onc
 _CLASH = ResponseSpec(409, "Others changed it at once.", models.Error)
 _GONE = ResponseSpec(204, "It is deleted.")
 
-LIST_APPS = Operation(
-    "list_apps",
-    "GET",
-    "/api/v3/apps",
-    "Registered apps",
-    "By id. Apps that hosts announce and nobody registered are not among them.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of apps.", Apps), _AWAY),
-    query=AppsPage,
-    about=About.TENANTS,
-)
-READ_APP = Operation(
-    "read_app",
-    "GET",
-    "/api/v3/apps/{app_id}",
-    "One registered app",
-    "As it is in force at this gateway; Age says for how long that may be out of date.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(200, "The app.", AppResource), _AWAY),
-    versioned=True,
-)
-PUT_APP = Operation(
-    "put_app",
-    "PUT",
-    "/api/v3/apps/{app_id}",
-    "Register an app, or replace what was decided about it",
-    "The whole is replaced: what is left out has its default. Safe to repeat. In force at every "
-    "gateway within two seconds.",
-    "apps",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Replaced, or the same as before.", AppResource),
-        ResponseSpec(201, "Registered.", AppResource),
-        _TAKEN,
-        _AWAY,
-    ),
-    body=AppWrite,
-    versioned=True,
-    about=About.TENANTS,
-)
-DELETE_APP = Operation(
-    "delete_app",
-    "DELETE",
-    "/api/v3/apps/{app_id}",
-    "Forget what was decided about an app",
-    "Its names are free again. An app that hosts still announce is then served as an unregistered "
-    "one, where the settings allow it: retire it first.",
-    "apps",
-    Access.SERVICE,
-    (
-        _GONE,
-        ResponseSpec(409, "It would be open then, or others changed it at once.", models.Error),
-        _AWAY,
-    ),
-    versioned=True,
-)
-LIST_ENROLMENTS = Operation(
-    "list_enrolments",
-    "GET",
-    "/api/v3/enrolments",
-    "Enrolments",
-    "Those made here, of every cluster; entries of enrolment files are not among them.",
-    "enrolments",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of enrolments.", Enrolments), _AWAY),
-    query=EnrolmentsPage,
-)
-READ_ENROLMENT = Operation(
-    "read_enrolment",
-    "GET",
-    "/api/v3/enrolments/{cluster}/{host_id}",
-    "One enrolment",
-    "As it is in force at this gateway.",
-    "enrolments",
-    Access.SERVICE,
-    (ResponseSpec(200, "The enrolment.", EnrolmentResource), _AWAY),
-    versioned=True,
-)
-PUT_ENROLMENT = Operation(
-    "put_enrolment",
-    "PUT",
-    "/api/v3/enrolments/{cluster}/{host_id}",
-    "Trust a host with a key and apps, or replace that",
-    "In force at every gateway of its cluster within two seconds. Safe to repeat.",
-    "enrolments",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Replaced, or the same as before.", EnrolmentResource),
-        ResponseSpec(201, "Enrolled.", EnrolmentResource),
-        _CLASH,
-        _AWAY,
-    ),
-    body=EnrolmentWrite,
-    versioned=True,
-)
-DELETE_ENROLMENT = Operation(
-    "delete_enrolment",
-    "DELETE",
-    "/api/v3/enrolments/{cluster}/{host_id}",
-    "Trust a host no more",
-    "Its traffic and its connections end within two seconds.",
-    "enrolments",
-    Access.SERVICE,
-    (_GONE, _CLASH, _AWAY),
-    versioned=True,
-)
 
-LIST_TOKENS = Operation(
-    "list_enrolment_tokens",
-    "GET",
-    "/api/v3/enrolment-tokens",
-    "Enrolment tokens",
-    "Of every cluster, with the hosts that each has enrolled.",
-    "enrolments",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of tokens.", Tokens), _AWAY),
-    query=models.Page,
-)
-PUT_TOKEN = Operation(
-    "put_enrolment_token",
-    "PUT",
-    "/api/v3/enrolment-tokens/{cluster}/{token_id}",
-    "Let hosts enrol themselves by a secret",
-    "Hosts that dial a gateway of the cluster show it once. Safe to repeat; a token never changes.",
-    "enrolments",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "It was there already.", TokenResource),
-        ResponseSpec(201, "Created.", TokenResource),
-        ResponseSpec(409, "There is another token with this id.", models.Error),
-        _AWAY,
-    ),
-    body=TokenWrite,
-    versioned=True,
-)
-DELETE_TOKEN = Operation(
-    "delete_enrolment_token",
-    "DELETE",
-    "/api/v3/enrolment-tokens/{cluster}/{token_id}",
-    "Take a token back, and what it has enrolled",
-    "The traffic and the connections of these hosts end within two seconds.",
-    "enrolments",
-    Access.SERVICE,
-    (_GONE, _CLASH, _AWAY),
-    versioned=True,
-)
-
-
-class Control:
-    """The operations are in `bounds`.
+class Control(Endpoints, tag="enrolments"):
+    """Apps, enrollments and enrollment tokens.
 
     Args:
         durable: returns the store, or None without one.
@@ -227,23 +77,23 @@ class Control:
         )
         self._dialled = dialled
         self._durable = durable
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_APPS, self._list_apps),
-            (READ_APP, self._read_app),
-            (PUT_APP, self._put_app),
-            (DELETE_APP, self._delete_app),
-            (LIST_ENROLMENTS, self._list_enrolments),
-            (READ_ENROLMENT, self._read_enrolment),
-            (PUT_ENROLMENT, self._put_enrolment),
-            (DELETE_ENROLMENT, self._delete_enrolment),
-            (LIST_TOKENS, self._list_tokens),
-            (PUT_TOKEN, self._put_token),
-            (DELETE_TOKEN, self._delete_token),
-        )
 
     # ---- apps ----
 
-    async def _list_apps(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/apps",
+        ResponseSpec(200, "A page of apps.", Apps),
+        _AWAY,
+        tag="apps",
+        query=AppsPage,
+        about=About.TENANTS,
+    )
+    async def list_apps(self, call: Call) -> Reply:
+        """Registered apps.
+
+        By id. Apps that hosts announce and nobody registered are not among them.
+        """
         page: AppsPage = call.query
         state = page.state
         return await self._apps.page(
@@ -252,11 +102,40 @@ class Control:
             lambda record: state is None or (isinstance(record, App) and record.state == state),
         )
 
-    async def _read_app(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/apps/{app_id}",
+        ResponseSpec(200, "The app.", AppResource),
+        _AWAY,
+        tag="apps",
+        versioned=True,
+    )
+    async def read_app(self, call: Call) -> Reply:
+        """One registered app.
+
+        As it is in force at this gateway; Age says for how long that may be out of date.
+        """
         app_id = _app_id(call)
         return self._apps.read(call, app_key(app_id), app_id)
 
-    async def _put_app(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/apps/{app_id}",
+        ResponseSpec(200, "Replaced, or the same as before.", AppResource),
+        ResponseSpec(201, "Registered.", AppResource),
+        _TAKEN,
+        _AWAY,
+        tag="apps",
+        body=AppWrite,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def put_app(self, call: Call) -> Reply:
+        """Register an app, or replace what was decided about it.
+
+        The whole is replaced: what is left out has its default. Safe to repeat. In force at every
+        gateway within two seconds.
+        """
         app_id = _app_id(call)
         wanted: AppWrite = call.body
         app = app_of(app_id, wanted)
@@ -268,7 +147,21 @@ class Control:
         app = replace(app, tenant=tenant_named(call.service.rights, app.tenant))
         return await self._apps.put(call, app, {"app_id": app_id}, place)
 
-    async def _delete_app(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        "/api/v3/apps/{app_id}",
+        _GONE,
+        ResponseSpec(409, "It would be open then, or others changed it at once.", models.Error),
+        _AWAY,
+        tag="apps",
+        versioned=True,
+    )
+    async def delete_app(self, call: Call) -> Reply:
+        """Forget what was decided about an app.
+
+        Its names are free again. An app that hosts still announce is then served as an unregistered
+        one, where the settings allow it: retire it first.
+        """
         app_id = _app_id(call)
         before_it, along = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it, along)
@@ -289,7 +182,18 @@ class Control:
 
     # ---- enrolments ----
 
-    async def _list_enrolments(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/enrolments",
+        ResponseSpec(200, "A page of enrolments.", Enrolments),
+        _AWAY,
+        query=EnrolmentsPage,
+    )
+    async def list_enrolments(self, call: Call) -> Reply:
+        """Enrolments.
+
+        Those made here, of every cluster; entries of enrolment files are not among them.
+        """
         page: EnrolmentsPage = call.query
         cluster = page.cluster
         return await self._enrolments.page(
@@ -300,27 +204,85 @@ class Control:
             ),
         )
 
-    async def _read_enrolment(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/enrolments/{cluster}/{host_id}",
+        ResponseSpec(200, "The enrolment.", EnrolmentResource),
+        _AWAY,
+        versioned=True,
+    )
+    async def read_enrolment(self, call: Call) -> Reply:
+        """One enrolment.
+
+        As it is in force at this gateway.
+        """
         cluster, host_id = _host(call)
         return self._enrolments.read(call, enrolment_key(cluster, host_id), host_id)
 
-    async def _put_enrolment(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/enrolments/{cluster}/{host_id}",
+        ResponseSpec(200, "Replaced, or the same as before.", EnrolmentResource),
+        ResponseSpec(201, "Enrolled.", EnrolmentResource),
+        _CLASH,
+        _AWAY,
+        body=EnrolmentWrite,
+        versioned=True,
+    )
+    async def put_enrolment(self, call: Call) -> Reply:
+        """Trust a host with a key and apps, or replace that.
+
+        In force at every gateway of its cluster within two seconds. Safe to repeat.
+        """
         cluster, host_id = _host(call)
         enrolment = enrolment_of(cluster, host_id, call.body)
         subject = {"cluster": cluster, "host_id": host_id}
         return await self._enrolments.put(call, enrolment, subject)
 
-    async def _delete_enrolment(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE", "/api/v3/enrolments/{cluster}/{host_id}", _GONE, _CLASH, _AWAY, versioned=True
+    )
+    async def delete_enrolment(self, call: Call) -> Reply:
+        """Trust a host no more.
+
+        Its traffic and its connections end within two seconds.
+        """
         cluster, host_id = _host(call)
         subject = {"host_id": host_id, "cluster": cluster}
         return await self._enrolments.delete(call, enrolment_key(cluster, host_id), subject)
 
     # ---- enrolment tokens ----
 
-    async def _list_tokens(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/enrolment-tokens",
+        ResponseSpec(200, "A page of tokens.", Tokens),
+        _AWAY,
+        query=models.Page,
+    )
+    async def list_enrolment_tokens(self, call: Call) -> Reply:
+        """Enrolment tokens.
+
+        Of every cluster, with the hosts that each has enrolled.
+        """
         return await self._tokens.page(call, "tokens")
 
-    async def _put_token(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/enrolment-tokens/{cluster}/{token_id}",
+        ResponseSpec(200, "It was there already.", TokenResource),
+        ResponseSpec(201, "Created.", TokenResource),
+        ResponseSpec(409, "There is another token with this id.", models.Error),
+        _AWAY,
+        body=TokenWrite,
+        versioned=True,
+    )
+    async def put_enrolment_token(self, call: Call) -> Reply:
+        """Let hosts enrol themselves by a secret.
+
+        Hosts that dial a gateway of the cluster show it once. Safe to repeat; a token never
+        changes.
+        """
         cluster, token_id = _token(call)
         wanted: TokenWrite = call.body
         token = EnrolmentToken(
@@ -343,7 +305,19 @@ class Control:
             token = found.record
         return await self._tokens.put(call, token, {"token_id": token_id, "cluster": cluster})
 
-    async def _delete_token(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        "/api/v3/enrolment-tokens/{cluster}/{token_id}",
+        _GONE,
+        _CLASH,
+        _AWAY,
+        versioned=True,
+    )
+    async def delete_enrolment_token(self, call: Call) -> Reply:
+        """Take a token back, and what it has enrolled.
+
+        The traffic and the connections of these hosts end within two seconds.
+        """
         cluster, token_id = _token(call)
         subject = {"token_id": token_id, "cluster": cluster}
         return await self._tokens.delete(call, token_key(cluster, token_id), subject)

@@ -16,7 +16,13 @@ from pydantic import Field
 from smartgw.base.hostname import hostname_of
 from smartgw.control.api import models
 from smartgw.control.api.fields import Model
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
@@ -25,7 +31,6 @@ from smartgw.features.apps.api.models import PolicyResource
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.explain import Question
-from smartgw.features.apps.queries import get_app
 
 
 class ExplainOf(Model):
@@ -215,39 +220,35 @@ class Explained(Model):
 
 MAX_UNROUTED: Final = 20
 
-EXPLAIN = Operation(
-    "explain",
-    "GET",
-    "/api/v3/explain",
-    "What would be done with a request, and why",
-    "By the same decisions as a request meets, with nothing sent, counted or charged.",
-    "gateway",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "What would be done.", Explained),
-        ResponseSpec(503, "No process carries traffic now.", models.Error),
-    ),
-    query=ExplainOf,
-)
 
-
-class Explain:
-    """The operation is in `bounds`. `claimed` returns the claims for an unknown hostname."""
+class Explain(Endpoints, tag="gateway"):
+    """Explains routing. `claimed` returns the claims for an unknown hostname."""
 
     def __init__(
         self, gateway: Context, relay: Relay, claimed: Callable[[str], list[dict[str, str]]]
     ) -> None:
         self._gateway = gateway
         self._claimed = claimed
-        operation, self._relayed = relay.bind(EXPLAIN, self._explain)
-        self.bounds: tuple[Bound, ...] = ((operation, self._with_client),)
+        operation, self._relayed = relay.bind(self.operations["explain"], self.explain)
+        self.bounds = ((operation, self._with_client),)
 
     async def _with_client(self, call: Call) -> Reply | web.StreamResponse:
         # Only this gateway knows the caller's address, even if another gateway answers.
         query = call.query.model_copy(update={"client": _client(call.query.client, call)})
         return await self._relayed(replace(call, query=query))
 
-    async def _explain(self, call: ReadCall) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/explain",
+        ResponseSpec(200, "What would be done.", Explained),
+        ResponseSpec(503, "No process carries traffic now.", models.Error),
+        query=ExplainOf,
+    )
+    async def explain(self, call: ReadCall) -> Reply:
+        """What would be done with a request, and why.
+
+        By the same decisions as a request meets, with nothing sent, counted or charged.
+        """
         asked: ExplainOf = call.query
         question = Question(
             host=asked.host,

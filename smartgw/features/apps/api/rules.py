@@ -23,7 +23,13 @@ from smartgw.base.source_lines import SourceLines
 from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import MAX_PAGE, Model
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import Records, not_stored, unavailable, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantExecutor
@@ -128,82 +134,9 @@ its parts."""
 _RULES: Final = "/api/v3/apps/{app_id}/rules"
 _PLUGINS: Final = "/api/v3/plugins"
 
-READ_RULES = Operation(
-    "read_rules",
-    "GET",
-    _RULES,
-    "The rules of an app",
-    "The document as it was written.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(200, "The document."), _AWAY),
-    versioned=True,
-)
-READ_ROUTES = Operation(
-    "read_routes",
-    "GET",
-    "/api/v3/apps/{app_id}/routes",
-    "Where the requests of an app go",
-    "Its routes in the order that counts, as short texts without secrets.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(200, "The routes.", ShownRules), _AWAY),
-    query=RoutesPart,
-)
-PUT_RULES = Operation(
-    "put_rules",
-    "PUT",
-    _RULES,
-    "Replace the rules of an app",
-    "JSON or TOML with `routes`, `upstreams`, `plugins` and `literal_paths`, each optional. In "
-    "force at every gateway within two seconds, for each request as a whole. `advice` names routes "
-    "that no request reaches.",
-    "apps",
-    Access.SERVICE,
-    (*_WRITTEN, _UNKNOWN),
-    versioned=True,
-    takes=(_JSON, _TOML),
-    most=MAX_BYTES,
-)
-DELETE_RULES = Operation(
-    "delete_rules",
-    "DELETE",
-    _RULES,
-    "Remove the rules of an app",
-    "Its own hosts then get all requests.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(204, "They are removed."), _CLASH, _AWAY),
-    versioned=True,
-)
-READ_PLUGINS = Operation(
-    "read_plugins",
-    "GET",
-    _PLUGINS,
-    "The plugins for all apps",
-    "The document as it was written.",
-    "apps",
-    Access.SERVICE,
-    (ResponseSpec(200, "The document."), _AWAY),
-    versioned=True,
-)
-PUT_PLUGINS = Operation(
-    "put_plugins",
-    "PUT",
-    _PLUGINS,
-    "Replace the plugins for all apps",
-    "JSON or TOML with `plugins`. They run before those of each app. An empty list removes them.",
-    "apps",
-    Access.SERVICE,
-    _WRITTEN,
-    versioned=True,
-    takes=(_JSON, _TOML),
-    most=MAX_BYTES,
-)
 
-
-class RulesApi:
-    """The operations are in `bounds`. `durable` returns the store, or None without one.
+class RulesApi(Endpoints, tag="apps"):
+    """Rules of apps, and plugins of the platform. `durable` returns the store, or None without one.
 
     `plugins` returns the folder of the plugins in Python.
     """
@@ -218,16 +151,13 @@ class RulesApi:
         self._plugins = plugins
         self._records = Records(durable, audit, kind=RULES, name="rules", shown=_summary)
         self._aside = TenantExecutor()
-        self.bounds: tuple[Bound, ...] = (
-            (READ_RULES, self._read),
-            (READ_ROUTES, self._routes),
-            (PUT_RULES, self._put_rules),
-            (DELETE_RULES, self._delete),
-            (READ_PLUGINS, self._read),
-            (PUT_PLUGINS, self._put_plugins),
-        )
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint("GET", _RULES, ResponseSpec(200, "The document."), _AWAY, versioned=True)
+    async def read_rules(self, call: Call) -> Reply:
+        """The rules of an app.
+
+        The document as it was written.
+        """
         app_id = _app_id(call)
         reply = self._records.read(call, rules_key(app_id), f"of {app_id or 'the platform'}")
         durable = self._durable()
@@ -236,7 +166,18 @@ class RulesApi:
         document = get_rules(durable.desired, app_id)
         return replace(reply, body=json.loads(document or b"{}"))
 
-    async def _routes(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/apps/{app_id}/routes",
+        ResponseSpec(200, "The routes.", ShownRules),
+        _AWAY,
+        query=RoutesPart,
+    )
+    async def read_routes(self, call: Call) -> Reply:
+        """Where the requests of an app go.
+
+        Its routes in the order that counts, as short texts without secrets.
+        """
         app_id, durable = _app_id(call), self._durable()
         document = None if durable is None else get_rules(durable.desired, app_id)
         asked: RoutesPart = call.query
@@ -247,7 +188,16 @@ class RulesApi:
             raise unavailable(f"the rules cannot be read: {error}") from None
         return Reply({**shown, "routes": shown["routes"][: asked.limit]})
 
-    async def _put_rules(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT", _RULES, *_WRITTEN, _UNKNOWN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
+    )
+    async def put_rules(self, call: Call) -> Reply:
+        """Replace the rules of an app.
+
+        JSON or TOML with `routes`, `upstreams`, `plugins` and `literal_paths`, each optional. In
+        force at every gateway within two seconds, for each request as a whole. `advice` names
+        routes that no request reaches.
+        """
         app_id = _app_id(call)
         value, rules = await self._aside.run(call.tenants, read_body, call, app_rules.read)
         durable = self._durable()
@@ -255,7 +205,20 @@ class RulesApi:
             _check_apps(durable.desired, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
-    async def _put_plugins(self, call: Call) -> Reply:
+    @endpoint("GET", _PLUGINS, ResponseSpec(200, "The document."), _AWAY, versioned=True)
+    async def read_plugins(self, call: Call) -> Reply:
+        """The plugins for all apps.
+
+        The document as it was written.
+        """
+        return await self.read_rules(call)
+
+    @endpoint("PUT", _PLUGINS, *_WRITTEN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES)
+    async def put_plugins(self, call: Call) -> Reply:
+        """Replace the plugins for all apps.
+
+        JSON or TOML with `plugins`. They run before those of each app. An empty list removes them.
+        """
         value, plugins = await self._aside.run(
             call.tenants, read_body, call, app_rules.read_platform
         )
@@ -294,7 +257,14 @@ class RulesApi:
         await _sweep(durable, app_id, before)
         return reply
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE", _RULES, ResponseSpec(204, "They are removed."), _CLASH, _AWAY, versioned=True
+    )
+    async def delete_rules(self, call: Call) -> Reply:
+        """Remove the rules of an app.
+
+        Its own hosts then get all requests.
+        """
         app_id = _app_id(call)
         durable = self._durable()
         before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)

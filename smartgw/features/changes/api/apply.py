@@ -11,12 +11,11 @@ from typing import Any, Final
 from smartgw.control.api import models
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
     validated,
 )
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
@@ -77,39 +76,6 @@ _STORED = ResponseSpec(200, "Stored, or the same as before, or a dry run.", Appl
 _REFUSED = ResponseSpec(409, "It does not fit the state. Nothing of it is stored.", models.Error)
 _AWAY = ResponseSpec(503, "The change cannot be stored now.", models.Error)
 
-APPLY = Operation(
-    "apply_change",
-    "POST",
-    "/api/v3/changes",
-    "Write and delete many records as one",
-    "JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `domains`, "
-    "`zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as "
-    "`apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up "
-    "to 1,000 records come into force together, or none of them is stored. Zones are stored "
-    "first, one at a time, after the whole change has been validated.",
-    "changes",
-    Access.SERVICE,
-    (_STORED, _REFUSED, _AWAY),
-    takes=("application/json", "application/toml"),
-    most=MAX_BYTES,
-    about=About.TENANTS,
-    dry_runs=True,
-)
-ROLL_BACK = Operation(
-    "roll_back",
-    "POST",
-    "/api/v3/rollbacks",
-    "Undo a change",
-    "Its records become what they were before it, in a new change. If one of them was changed "
-    "since, this is 409 `changed_since`, unless `force` is set.",
-    "changes",
-    Access.SERVICE,
-    (_STORED, ResponseSpec(404, "No such change is kept.", models.Error), _REFUSED, _AWAY),
-    body=RollbackWrite,
-    about=About.TENANTS,
-    dry_runs=True,
-)
-
 
 @dataclass(slots=True)
 class _Planned:
@@ -137,8 +103,8 @@ class _Outcome:
     rollout: dict[str, Any] | None
 
 
-class ApplyApi:
-    """The operations are in `bounds`."""
+class ApplyApi(Endpoints, tag="changes"):
+    """Applies and rolls back changes of many records."""
 
     def __init__(
         self, gateway: Context, deletions: Deletions, zones: ZonesApi, rollouts: RolloutsApi
@@ -150,9 +116,27 @@ class ApplyApi:
         self._aside = TenantExecutor()
         self._rollouts = rollouts
         self._inventories = Inventories()
-        self.bounds: tuple[Bound, ...] = ((APPLY, self._apply), (ROLL_BACK, self._roll_back))
 
-    async def _apply(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/changes",
+        _STORED,
+        _REFUSED,
+        _AWAY,
+        takes=("application/json", "application/toml"),
+        most=MAX_BYTES,
+        about=About.TENANTS,
+        dry_runs=True,
+    )
+    async def apply_change(self, call: Call) -> Reply:
+        """Write and delete many records as one.
+
+        JSON or TOML with `apps` and `rules` by app id, `enrolments` by `cluster/host`, `domains`,
+        `zones` and `tenants` by name, `plugins` for all apps, `delete` with names such as
+        `apps/shop`, `manager`, `prune`, `force`, `note`, `dry_run` and `rollout`, each optional. Up
+        to 1,000 records come into force together, or none of them is stored. Zones are stored
+        first, one at a time, after the whole change has been validated.
+        """
         _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
         durable = self._durable()
         await authorize_names(call, body, durable)
@@ -213,7 +197,23 @@ class ApplyApi:
             assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
         return _Planned(document, assignments, orphans, advice)
 
-    async def _roll_back(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/rollbacks",
+        _STORED,
+        ResponseSpec(404, "No such change is kept.", models.Error),
+        _REFUSED,
+        _AWAY,
+        body=RollbackWrite,
+        about=About.TENANTS,
+        dry_runs=True,
+    )
+    async def roll_back(self, call: Call) -> Reply:
+        """Undo a change.
+
+        Its records become what they were before it, in a new change. If one of them was changed
+        since, this is 409 `changed_since`, unless `force` is set.
+        """
         body: RollbackWrite = call.body
         try:
             past = await past_change(self._durable(), body.generation)

@@ -10,12 +10,11 @@ from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.control.api.fields import Model, Time
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
@@ -62,26 +61,11 @@ class ReportingGateways(Model):
     gateways: list[ReportingGateway]
 
 
-GATEWAYS = Operation(
-    "list_gateways",
-    "GET",
-    "/api/v3/gateways",
-    "What each gateway has in force",
-    "By the reports of all gateways that share the state, and what they refuse. A tenant sees its "
-    "own gateways apart.",
-    "changes",
-    Access.SERVICE,
-    (ResponseSpec(200, "The gateways.", ReportingGateways),),
-    about=About.TENANTS,
-)
-
-
-class GatewaysApi:
-    """The operations are in `bounds`."""
+class GatewaysApi(Endpoints, tag="changes"):
+    """Which gateways have applied which changes."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
-        self.bounds: tuple[Bound, ...] = ((GATEWAYS, self._list),)
 
     def families(self) -> Iterator[Family]:
         """Yield the metrics."""
@@ -99,7 +83,18 @@ class GatewaysApi:
                 kind="gauge",
             )
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/gateways",
+        ResponseSpec(200, "The gateways.", ReportingGateways),
+        about=About.TENANTS,
+    )
+    async def list_gateways(self, call: Call) -> Reply:
+        """What each gateway has in force.
+
+        By the reports of all gateways that share the state, and what they refuse. A tenant sees its
+        own gateways apart.
+        """
         call.need()
         rows = [row for row in self._rows() if all(map(call.sees, row["tenants"] or (None,)))]
         return Reply({"generation": self._position()[0], "gateways": rows})

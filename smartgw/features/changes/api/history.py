@@ -7,7 +7,13 @@ from typing import Any
 from pydantic import Field
 
 from smartgw.control.api import models
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
@@ -59,39 +65,25 @@ class FullChanges(models.Model):
     changes: list[FullChange]
 
 
-CHANGES = Operation(
-    "list_changes",
-    "GET",
-    "/api/v3/changes",
-    "Who changed what",
-    "The last 1,000 changes at all gateways. Those from before the start of this one are read "
-    "from the history of the bucket.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The newest first.", ListedChanges),),
-    query=ChangesAsked,
-)
-CHANGE = Operation(
-    "read_change",
-    "GET",
-    "/api/v3/changes/{request_id}",
-    "What a request changed, before and after",
-    "It is kept in memory. The audit log has it for good.",
-    "gateway",
-    Access.SERVICE,
-    (ResponseSpec(200, "The changes.", FullChanges),),
-)
-
-
-class ChangesApi:
-    """The operations are in `bounds`."""
+class ChangesApi(Endpoints, tag="gateway"):
+    """The history of changes."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._recalling: asyncio.Task[None] | None = None
-        self.bounds: tuple[Bound, ...] = ((CHANGES, self._list), (CHANGE, self._read))
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/changes",
+        ResponseSpec(200, "The newest first.", ListedChanges),
+        query=ChangesAsked,
+    )
+    async def list_changes(self, call: Call) -> Reply:
+        """Who changed what.
+
+        The last 1,000 changes at all gateways. Those from before the start of this one are read
+        from the history of the bucket.
+        """
         asked: ChangesAsked = call.query
         durable = self._gateway.durable
         if self._recalling is None and durable is not None and durable.age == 0:
@@ -105,7 +97,12 @@ class ChangesApi:
         with contextlib.suppress(StateUnavailable):
             self._gateway.watch.changes.add_past(await last_changes(durable))
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint("GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", FullChanges))
+    async def read_change(self, call: Call) -> Reply:
+        """What a request changed, before and after.
+
+        It is kept in memory. The audit log has it for good.
+        """
         request_id = call.path["request_id"]
         changes = self._gateway.watch.changes.of_request(request_id)
         if not changes:

@@ -11,7 +11,13 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Model
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.features.dns.api.dnssec_models import SigningResource, ZoneCheck
 from smartgw.features.dns.api.models import is_set, origin_of, unknown_zone
@@ -58,87 +64,46 @@ _STATE = ResponseSpec(200, "The keys of the zone, and the next step.", SigningRe
 _UNSAFE = ResponseSpec(409, "The step could make answers bogus.", models.Error)
 _AWAY = ResponseSpec(503, "The zones are not known, or cannot be changed now.", models.Error)
 
-READ_SIGNING = Operation(
-    "read_signing",
-    "GET",
-    _PATH,
-    "The keys of a zone",
-    "With the DS for the registrar. Private keys are never shown.",
-    "zones",
-    Access.SERVICE,
-    (_STATE, _AWAY),
-)
-SIGN_ZONE = Operation(
-    "sign_zone",
-    "PUT",
-    _PATH,
-    "Sign a zone",
-    "Safe to repeat. `force` offers the DS at once, for a zone that no resolver has cached.",
-    "zones",
-    Access.SERVICE,
-    (_STATE, _UNSAFE, _AWAY),
-    query=Forced,
-)
-ROLL_ZONE_KEY = Operation(
-    "roll_zone_key",
-    "POST",
-    f"{_PATH}/roll",
-    "Replace the key of a zone",
-    "Both keys sign until the old DS has left all caches. During that, `force` drops the old key.",
-    "zones",
-    Access.SERVICE,
-    (_STATE, _UNSAFE, _AWAY),
-    query=Forced,
-)
-UNSIGN_ZONE = Operation(
-    "unsign_zone",
-    "DELETE",
-    _PATH,
-    "Stop signing a zone",
-    "409 `ds_present` until the DS has been away from the parent for its TTL.",
-    "zones",
-    Access.SERVICE,
-    (_STATE, _UNSAFE, _AWAY),
-    query=Unsigning,
-)
-CHECK_ZONE = Operation(
-    "check_zone",
-    "GET",
-    "/api/v3/dns/zones/{zone}/check",
-    "Check a zone at its name servers",
-    "Asks each name server for the serial, and each server of the parent for the DS.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "Their answers.", ZoneCheck), _AWAY),
-)
 
-
-class DnssecApi:
-    """The operations are in `bounds`."""
+class DnssecApi(Endpoints, tag="zones"):
+    """Signing of zones."""
 
     def __init__(self, writes: ZoneWrites, audit: Audit) -> None:
         self._writes = writes
         self._audit = audit
-        self.bounds: tuple[Bound, ...] = (
-            (READ_SIGNING, self._read),
-            (SIGN_ZONE, self._sign),
-            (ROLL_ZONE_KEY, self._roll),
-            (UNSIGN_ZONE, self._unsign),
-            (CHECK_ZONE, self._check),
-        )
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint("GET", _PATH, _STATE, _AWAY)
+    async def read_signing(self, call: Call) -> Reply:
+        """The keys of a zone.
+
+        With the DS for the registrar. Private keys are never shown.
+        """
         return Reply(self._shown(origin_of(call)))
 
-    async def _sign(self, call: Call) -> Reply:
+    @endpoint("PUT", _PATH, _STATE, _UNSAFE, _AWAY, query=Forced)
+    async def sign_zone(self, call: Call) -> Reply:
+        """Sign a zone.
+
+        Safe to repeat. `force` offers the DS at once, for a zone that no resolver has cached.
+        """
         origin, force = origin_of(call), is_set(call.query.force)
         return await self._take(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
 
-    async def _roll(self, call: Call) -> Reply:
+    @endpoint("POST", f"{_PATH}/roll", _STATE, _UNSAFE, _AWAY, query=Forced)
+    async def roll_zone_key(self, call: Call) -> Reply:
+        """Replace the key of a zone.
+
+        Both keys sign until the old DS has left all caches. During that, `force` drops the old key.
+        """
         origin, force = origin_of(call), is_set(call.query.force)
         return await self._take(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
 
-    async def _unsign(self, call: Call) -> Reply:
+    @endpoint("DELETE", _PATH, _STATE, _UNSAFE, _AWAY, query=Unsigning)
+    async def unsign_zone(self, call: Call) -> Reply:
+        """Stop signing a zone.
+
+        409 `ds_present` until the DS has been away from the parent for its TTL.
+        """
         origin, force = origin_of(call), is_set(call.query.force)
         when_safe = is_set(call.query.when_safe)
         if force and when_safe:
@@ -173,7 +138,17 @@ class DnssecApi:
                 await self._writes.known().keys.step(origin)
         return Reply(self._shown(origin))
 
-    async def _check(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones/{zone}/check",
+        ResponseSpec(200, "Their answers.", ZoneCheck),
+        _AWAY,
+    )
+    async def check_zone(self, call: Call) -> Reply:
+        """Check a zone at its name servers.
+
+        Asks each name server for the serial, and each server of the parent for the DS.
+        """
         origin, dns = origin_of(call), self._writes.known()
         zone, survey = self._zone(origin), dns.keys.survey
         (secondaries, named), parent = await asyncio.gather(

@@ -15,7 +15,14 @@ from pydantic import Field
 
 from smartgw.control.api import models
 from smartgw.control.api.fields import Model
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Access,
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.quotas import CLIENT, Metering
 from smartgw.control.api.responses import ApiError, BadBody, Faults
 from smartgw.features.dns.service import Nameserver
@@ -121,80 +128,44 @@ _TEXT = (
     "the answer (`Status` 5), unless a service asks and the operator has named resolvers."
 )
 
-RESOLVE = Operation(
-    "resolve",
-    "GET",
-    "/api/v3/dns/resolve",
-    "Answer a question about DNS",
-    f"{_TEXT} Costs one query.",
-    "dns",
-    Access.SIGNED_IN,
-    (ResponseSpec(200, "The answer, whatever its response code.", DohAnswer), _AWAY),
-    query=ResolveQuery,
-    metered=True,
-)
-BATCH = Operation(
-    "resolve_batch",
-    "POST",
-    "/api/v3/dns/resolve/batch",
-    "Answer up to ten questions about DNS",
-    f"{_TEXT} Costs as many queries as it has, all or nothing.",
-    "dns",
-    Access.SIGNED_IN,
-    (ResponseSpec(200, "The answers, in the order of the questions.", DohAnswers), _AWAY),
-    body=Batch,
-    metered=True,
-)
-WIRE_GET = Operation(
-    "dns_query_get",
-    "GET",
-    "/dns-query",
-    "Answer a DNS message in the address",
-    f"RFC 8484. {_TEXT} Costs one query.",
-    "dns",
-    Access.SIGNED_IN,
-    (ResponseSpec(200, "The message that answers it."), _AWAY),
-    query=WireQuery,
-    media_type=WIRE,
-    metered=True,
-)
-WIRE_POST = Operation(
-    "dns_query_post",
-    "POST",
-    "/dns-query",
-    "Answer a DNS message",
-    f"RFC 8484. {_TEXT} Costs one query.",
-    "dns",
-    Access.SIGNED_IN,
-    (ResponseSpec(200, "The message that answers it."), _AWAY),
-    media_type=WIRE,
-    takes=(WIRE,),
-    most=_MOST_WIRE,
-    metered=True,
-)
 
-
-class Resolve:
-    """The operations are in `bounds`."""
+class Resolve(Endpoints, tag="dns"):
+    """DNS queries over HTTP."""
 
     def __init__(self, dns: Callable[[], Nameserver], metering: Metering) -> None:
         self._dns = dns
         self._metering = metering
-        self.bounds: tuple[Bound, ...] = (
-            (RESOLVE, self._resolve),
-            (BATCH, self._batch),
-            (WIRE_GET, self._wire_get),
-            (WIRE_POST, lambda call: self._wire(call, call.body)),
-        )
 
-    async def _resolve(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/resolve",
+        ResponseSpec(200, "The answer, whatever its response code.", DohAnswer),
+        _AWAY,
+        description=f"{_TEXT} Costs one query.",
+        access=Access.SIGNED_IN,
+        query=ResolveQuery,
+        metered=True,
+    )
+    async def resolve(self, call: Call) -> Reply:
+        """Answer a question about DNS."""
         asked: ResolveQuery = call.query
         qname, rdtype = _question(asked, parameters=True)
         dns, forwarder = await self._paid(call, 1)
         shown = await _answer(dns, forwarder, qname, rdtype)
         return Reply(shown, fields=_cached([kept_seconds(shown)]))
 
-    async def _batch(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/dns/resolve/batch",
+        ResponseSpec(200, "The answers, in the order of the questions.", DohAnswers),
+        _AWAY,
+        description=f"{_TEXT} Costs as many queries as it has, all or nothing.",
+        access=Access.SIGNED_IN,
+        body=Batch,
+        metered=True,
+    )
+    async def resolve_batch(self, call: Call) -> Reply:
+        """Answer up to ten questions about DNS."""
         asked: Batch = call.body
         faults, questions = Faults(), []
         for number, query in enumerate(asked.queries):
@@ -205,7 +176,19 @@ class Resolve:
         results = await asyncio.gather(*(_answer(dns, forwarder, *one) for one in questions))
         return Reply({"results": results}, fields=_cached(map(kept_seconds, results)))
 
-    async def _wire_get(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        "/dns-query",
+        ResponseSpec(200, "The message that answers it."),
+        _AWAY,
+        description=f"RFC 8484. {_TEXT} Costs one query.",
+        access=Access.SIGNED_IN,
+        query=WireQuery,
+        media_type=WIRE,
+        metered=True,
+    )
+    async def dns_query_get(self, call: Call) -> web.Response:
+        """Answer a DNS message in the address."""
         asked: WireQuery = call.query
         try:
             packet = base64.b64decode(asked.dns + "=" * (-len(asked.dns) % 4), "-_", validate=True)
@@ -213,6 +196,22 @@ class Resolve:
             message = "dns is not base64url without padding"
             raise ApiError(400, "bad_parameter", message, parameter="dns") from None
         return await self._wire(call, packet)
+
+    @endpoint(
+        "POST",
+        "/dns-query",
+        ResponseSpec(200, "The message that answers it."),
+        _AWAY,
+        description=f"RFC 8484. {_TEXT} Costs one query.",
+        access=Access.SIGNED_IN,
+        media_type=WIRE,
+        takes=(WIRE,),
+        most=_MOST_WIRE,
+        metered=True,
+    )
+    async def dns_query_post(self, call: Call) -> web.Response:
+        """Answer a DNS message."""
+        return await self._wire(call, call.body)
 
     async def _wire(self, call: Call, packet: bytes) -> web.Response:
         query = read(packet)

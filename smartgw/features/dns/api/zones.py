@@ -11,7 +11,13 @@ from aiohttp import web
 from smartgw.base.reserved_names import PROOF_LABEL
 from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import etag_of, tags_of
 from smartgw.control.api.responses import ApiError, Faults, parameter, unchanged
 from smartgw.features.dns.api import models as zone_forms
@@ -70,162 +76,6 @@ _RULES = (
     "longer answers for, or which a delegation hides. In force at every gateway within two seconds."
 )
 
-LIST_ZONES = Operation(
-    "list_zones",
-    "GET",
-    "/api/v3/dns/zones",
-    "Zones",
-    "By name.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of zones.", zone_forms.ZoneList), _AWAY),
-    query=models.Page,
-)
-READ_ZONE = Operation(
-    "read_zone",
-    "GET",
-    "/api/v3/dns/zones/{zone}",
-    "One zone",
-    "Its SOA and name servers, as they are in force at this gateway.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "The zone.", zone_forms.ZoneResource), _AWAY),
-    versioned=True,
-)
-PUT_ZONE = Operation(
-    "put_zone",
-    "PUT",
-    "/api/v3/dns/zones/{zone}",
-    "Make a zone, or say who serves it",
-    "Sets SOA and name servers, and leaves all other records as they are. Safe to repeat." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
-    query=zone_forms.DryRun,
-    body=zone_forms.ZoneWrite,
-    versioned=True,
-)
-CHANGE_ZONE = Operation(
-    "change_zone",
-    "PATCH",
-    "/api/v3/dns/zones/{zone}",
-    "Change several rrsets of a zone at once",
-    "All of them or none: so an alias can take the place of addresses." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, _CLASH, _AWAY),
-    query=zone_forms.DryRun,
-    body=zone_forms.Changes,
-    versioned=True,
-)
-DELETE_ZONE = Operation(
-    "delete_zone",
-    "DELETE",
-    "/api/v3/dns/zones/{zone}",
-    "Delete a zone with all its records",
-    "Its names are answered by the zone above, if that is ours, and else refused." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, _CLASH, _AWAY),
-    query=zone_forms.ZoneDeletion,
-    versioned=True,
-)
-LIST_RRSETS = Operation(
-    "list_rrsets",
-    "GET",
-    "/api/v3/dns/zones/{zone}/rrsets",
-    "Records of a zone",
-    "By name in canonical order, then by type.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets), _AWAY),
-    query=zone_forms.RRsetsPage,
-)
-READ_RRSET = Operation(
-    "read_rrset",
-    "GET",
-    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
-    "The records of one type at a name",
-    "The ETag is that of the whole zone.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "The records.", zone_forms.RRsetResource), _AWAY),
-    versioned=True,
-)
-PUT_RRSET = Operation(
-    "put_rrset",
-    "PUT",
-    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
-    "Set the records of one type at a name",
-    "In the place of those that are there. Safe to repeat. If-Match takes the ETag of the zone, "
-    "If-None-Match: * sets what is not there yet." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, ResponseSpec(201, "It was not there.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
-    query=zone_forms.DryRun,
-    body=zone_forms.RRsetWrite,
-    versioned=True,
-)
-DELETE_RRSET = Operation(
-    "delete_rrset",
-    "DELETE",
-    "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
-    "Delete the records of one type at a name",
-    "If-Match takes the ETag of the zone." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, _CLASH, _AWAY),
-    query=zone_forms.DryRun,
-    versioned=True,
-)
-EXPORT_ZONE = Operation(
-    "export_zone",
-    "GET",
-    "/api/v3/dns/zones/{zone}/file",
-    "A zone as a master file",
-    "RFC 1035 5; read back it is the same zone.",
-    "zones",
-    Access.SERVICE,
-    (ResponseSpec(200, "The master file."), _AWAY),
-    query=zone_forms.ZoneExport,
-    versioned=True,
-    media_type=MASTER,
-)
-IMPORT_ZONE = Operation(
-    "import_zone",
-    "PUT",
-    "/api/v3/dns/zones/{zone}/file",
-    "Make a zone of a master file, or replace it by one",
-    "All of it or nothing; what is wrong is told with the number of its line. The serial of the "
-    "file counts if it is higher than the present one. `$INCLUDE` is refused, `$GENERATE` bounded."
-    + _RULES,
-    "zones",
-    Access.SERVICE,
-    (_DONE, ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult), _CLASH, _AWAY),
-    query=zone_forms.DryRun,
-    versioned=True,
-    takes=(MASTER,),
-    most=MOST_FILE,
-)
-PUT_APP_WILDCARDS = Operation(
-    "put_app_wildcards",
-    "PUT",
-    "/api/v3/dns/app-wildcards",
-    "Have every app's hostname lead to the gateways",
-    "Sets the wildcard of each base domain, and that of the names that prove domains, to these "
-    "addresses, in the zone that has it or in one that is made. Safe to repeat, and to be "
-    "repeated when the gateways move." + _RULES,
-    "zones",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "What it changes in each zone.", zone_forms.WrittenZones),
-        _CLASH,
-        _AWAY,
-    ),
-    query=zone_forms.DryRun,
-    body=zone_forms.AppWildcards,
-)
-
 
 _PROOFS = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
 _LARGE_TEXT = 20_000
@@ -238,8 +88,8 @@ _LARGE_WRITE = 500
 name whose answer changes, and comparing a hundred takes 50 ms."""
 
 
-class ZonesApi:
-    """The operations are in `bounds`.
+class ZonesApi(Endpoints, tag="zones"):
+    """Zones and their records.
 
     Args:
         dns: returns the DNS server with the present zones.
@@ -254,25 +104,22 @@ class ZonesApi:
     ) -> None:
         self._writes = ZoneWrites(dns, audit)
         self._base_domains = base_domains
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_ZONES, self._list),
-            (READ_ZONE, self._read),
-            (PUT_ZONE, self._put),
-            (CHANGE_ZONE, self._change),
-            (DELETE_ZONE, self._delete),
-            (LIST_RRSETS, self._list_rrsets),
-            (READ_RRSET, self._read_rrset),
-            (PUT_RRSET, self._put_rrset),
-            (DELETE_RRSET, self._delete_rrset),
-            (EXPORT_ZONE, self._export),
-            (IMPORT_ZONE, self._import),
-            (PUT_APP_WILDCARDS, self._put_app_wildcards),
-            *DnssecApi(self._writes, audit).bounds,
-        )
+        self.bounds += DnssecApi(self._writes, audit).bounds
 
     # ---- zones ----
 
-    async def _list(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones",
+        ResponseSpec(200, "A page of zones.", zone_forms.ZoneList),
+        _AWAY,
+        query=models.Page,
+    )
+    async def list_zones(self, call: Call) -> Reply:
+        """Zones.
+
+        By name.
+        """
         page: models.Page = call.query
         dns = self._writes.known()
         assert dns.store is not None
@@ -291,14 +138,39 @@ class ZonesApi:
             fields={"Age": str(int(durable.age or 0))},
         )
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones/{zone}",
+        ResponseSpec(200, "The zone.", zone_forms.ZoneResource),
+        _AWAY,
+        versioned=True,
+    )
+    async def read_zone(self, call: Call) -> Reply:
+        """One zone.
+
+        Its SOA and name servers, as they are in force at this gateway.
+        """
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
         return Reply(zone_json(version, self._writes.known()), 200, etag)
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/dns/zones/{zone}",
+        _DONE,
+        ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult),
+        _CLASH,
+        _AWAY,
+        description="Sets SOA and name servers, and leaves all other records as they are. Safe to "
+        "repeat." + _RULES,
+        query=zone_forms.DryRun,
+        body=zone_forms.ZoneWrite,
+        versioned=True,
+    )
+    async def put_zone(self, call: Call) -> Reply:
+        """Make a zone, or say who serves it."""
         origin, wanted = origin_of(call), call.body
         faults = Faults()
         with faults:
@@ -318,7 +190,19 @@ class ZonesApi:
         change = ZoneChange(origin, make, action="zone.put", dry_run=is_dry(call))
         return await self._writes.change(call, change)
 
-    async def _change(self, call: Call) -> Reply:
+    @endpoint(
+        "PATCH",
+        "/api/v3/dns/zones/{zone}",
+        _DONE,
+        _CLASH,
+        _AWAY,
+        description="All of them or none: so an alias can take the place of addresses." + _RULES,
+        query=zone_forms.DryRun,
+        body=zone_forms.Changes,
+        versioned=True,
+    )
+    async def change_zone(self, call: Call) -> Reply:
+        """Change several rrsets of a zone at once."""
         origin = origin_of(call)
         wanted: zone_forms.Changes = call.body
         faults = Faults()
@@ -329,7 +213,19 @@ class ZonesApi:
         faults.tell()
         return await self._edit(call, origin, changes, action="zone.change", what={})
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        "/api/v3/dns/zones/{zone}",
+        _DONE,
+        _CLASH,
+        _AWAY,
+        description="Its names are answered by the zone above, if that is ours, and else refused."
+        + _RULES,
+        query=zone_forms.ZoneDeletion,
+        versioned=True,
+    )
+    async def delete_zone(self, call: Call) -> Reply:
+        """Delete a zone with all its records."""
         force = is_set(call.query.force)
         return await self.delete(call, origin_of(call), dry_run=is_dry(call), force=force)
 
@@ -359,7 +255,18 @@ class ZonesApi:
 
     # ---- rrsets ----
 
-    async def _list_rrsets(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones/{zone}/rrsets",
+        ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets),
+        _AWAY,
+        query=zone_forms.RRsetsPage,
+    )
+    async def list_rrsets(self, call: Call) -> Reply:
+        """Records of a zone.
+
+        By name in canonical order, then by type.
+        """
         page: zone_forms.RRsetsPage = call.query
         version = self._version(origin_of(call))
         name = None if page.name is None else parameter(read_name, absolute(page.name), "name")
@@ -377,7 +284,18 @@ class ZonesApi:
         }
         return Reply(body)
 
-    async def _read_rrset(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+        ResponseSpec(200, "The records.", zone_forms.RRsetResource),
+        _AWAY,
+        versioned=True,
+    )
+    async def read_rrset(self, call: Call) -> Reply:
+        """The records of one type at a name.
+
+        The ETag is that of the whole zone.
+        """
         version = self._version(origin_of(call))
         owner, rdtype = place_of(call)
         entry = version.zone.entries.get(owner.lower())
@@ -396,7 +314,21 @@ class ZonesApi:
             return await self._writes.known().aside.run(rrsets_json, found)
         return rrsets_json(found)
 
-    async def _put_rrset(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+        _DONE,
+        ResponseSpec(201, "It was not there.", zone_forms.ZoneWriteResult),
+        _CLASH,
+        _AWAY,
+        description="In the place of those that are there. Safe to repeat. If-Match takes the "
+        "ETag of the zone, If-None-Match: * sets what is not there yet." + _RULES,
+        query=zone_forms.DryRun,
+        body=zone_forms.RRsetWrite,
+        versioned=True,
+    )
+    async def put_rrset(self, call: Call) -> Reply:
+        """Set the records of one type at a name."""
         origin = origin_of(call)
         owner, rdtype = place_of(call)
         wanted: zone_forms.RRsetWrite = call.body
@@ -411,7 +343,18 @@ class ZonesApi:
             call, origin, changes=[change], action="rrset.put", what=subject_of(owner, rdtype)
         )
 
-    async def _delete_rrset(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
+        _DONE,
+        _CLASH,
+        _AWAY,
+        description="If-Match takes the ETag of the zone." + _RULES,
+        query=zone_forms.DryRun,
+        versioned=True,
+    )
+    async def delete_rrset(self, call: Call) -> Reply:
+        """Delete the records of one type at a name."""
         origin = origin_of(call)
         owner, rdtype = place_of(call)
         change = Change(owner, rdtype, rrset=None)
@@ -455,7 +398,20 @@ class ZonesApi:
 
     # ---- whole files ----
 
-    async def _export(self, call: Call) -> Reply | web.Response:
+    @endpoint(
+        "GET",
+        "/api/v3/dns/zones/{zone}/file",
+        ResponseSpec(200, "The master file."),
+        _AWAY,
+        query=zone_forms.ZoneExport,
+        versioned=True,
+        media_type=MASTER,
+    )
+    async def export_zone(self, call: Call) -> Reply | web.Response:
+        """A zone as a master file.
+
+        RFC 1035 5; read back it is the same zone.
+        """
         version = self._version(origin_of(call))
         etag = etag_of(version.head)
         if unchanged(tags_of(call, "If-None-Match"), etag):
@@ -469,7 +425,23 @@ class ZonesApi:
         fields = {"ETag": f'"{etag}"'}
         return web.Response(body=text, content_type=MASTER, headers=fields)
 
-    async def _import(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/dns/zones/{zone}/file",
+        _DONE,
+        ResponseSpec(201, "The zone is made.", zone_forms.ZoneWriteResult),
+        _CLASH,
+        _AWAY,
+        description="All of it or nothing; what is wrong is told with the number of its line. The "
+        "serial of the file counts if it is higher than the present one. `$INCLUDE` "
+        "is refused, `$GENERATE` bounded." + _RULES,
+        query=zone_forms.DryRun,
+        versioned=True,
+        takes=(MASTER,),
+        most=MOST_FILE,
+    )
+    async def import_zone(self, call: Call) -> Reply:
+        """Make a zone of a master file, or replace it by one."""
         origin, data = origin_of(call), call.body.removeprefix(BOM_UTF8)
         try:
             text = data.decode()
@@ -506,7 +478,20 @@ class ZonesApi:
 
     # ---- apps ----
 
-    async def _put_app_wildcards(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        "/api/v3/dns/app-wildcards",
+        ResponseSpec(200, "What it changes in each zone.", zone_forms.WrittenZones),
+        _CLASH,
+        _AWAY,
+        description="Sets the wildcard of each base domain, and that of the names that prove "
+        "domains, to these addresses, in the zone that has it or in one that is made. "
+        "Safe to repeat, and to be repeated when the gateways move." + _RULES,
+        query=zone_forms.DryRun,
+        body=zone_forms.AppWildcards,
+    )
+    async def put_app_wildcards(self, call: Call) -> Reply:
+        """Have every app's hostname lead to the gateways."""
         wanted: zone_forms.AppWildcards = call.body
         faults, given = Faults(), None
         with faults:

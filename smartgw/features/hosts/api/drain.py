@@ -5,11 +5,17 @@ from typing import Final
 from pydantic import Field
 
 from smartgw.control.api import models
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import clash, not_stored
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.hosts.api.hosts import HOST, unknown_host
+from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import MAX_DRAINS, HostDrain, drained_hosts
 from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
@@ -49,34 +55,28 @@ class Drained(models.Model):
     )
 
 
-DRAIN = Operation(
-    "drain",
-    "POST",
-    "/api/v3/drain",
-    "Take this gateway, or a host, out of use and back",
-    "Safe to repeat. A restart ends the drain of a gateway. The drain of a host is stored in the "
-    "shared state, and holds on every gateway until it is undone.",
-    "gateway",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Done, or begun.", Drained),
-        ResponseSpec(404, "The host is not known.", models.Error),
-        ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
-        ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
-    ),
-    body=DrainWrite,
-)
-
-
-class DrainApi:
-    """The operation is in `bounds`."""
+class DrainApi(Endpoints, tag="gateway"):
+    """Drains hosts."""
 
     def __init__(self, gateway: Context, hosts: KnownHosts) -> None:
         self._gateway = gateway
         self._hosts = hosts
-        self.bounds: tuple[Bound, ...] = ((DRAIN, self._drain),)
 
-    async def _drain(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        "/api/v3/drain",
+        ResponseSpec(200, "Done, or begun.", Drained),
+        ResponseSpec(404, "The host is not known.", models.Error),
+        ResponseSpec(409, "The gateway is ending, or `cluster` is needed.", models.Error),
+        ResponseSpec(503, "The drain of the host could not be stored.", models.Error),
+        body=DrainWrite,
+    )
+    async def drain(self, call: Call) -> Reply:
+        """Take this gateway, or a host, out of use and back.
+
+        Safe to repeat. A restart ends the drain of a gateway. The drain of a host is stored in the
+        shared state, and holds on every gateway until it is undone.
+        """
         asked: DrainWrite = call.body
         if asked.host is not None:
             drain = await self._locate(asked.host, asked.cluster, undo=asked.undo)
@@ -123,7 +123,9 @@ class DrainApi:
         if (cluster or self._cluster) in clusters:
             return HostDrain(cluster or self._cluster, host_id)
         if cluster is not None or not clusters:
-            answers = await self._gateway.api.relay.survey(HOST, {"host_id": host_id})
+            answers = await self._gateway.api.relay.survey(
+                HostsApi.operations["read_host"], {"host_id": host_id}
+            )
             clusters = {name.partition("/")[0] for name, host in answers.items() if host}
         if cluster is not None:
             clusters &= {cluster}

@@ -12,7 +12,14 @@ from typing import Any
 from aiohttp import web
 
 from smartgw.control.api.fields import Page
-from smartgw.control.api.operations import Access, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    Access,
+    Call,
+    Endpoints,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, json_body, rfc3339
 from smartgw.control.context import Context
@@ -27,42 +34,9 @@ from smartgw_hosts.registry.records import HostRecord
 KEPT_SECONDS = 1.0
 """Maximum age of a cached list of hosts."""
 
-HOSTS_IN_BRIEF = Operation(
-    "discover_hosts",
-    "GET",
-    "/api/v3/discovery/hosts",
-    "Hosts in brief",
-    "The hosts of this cluster that were verified, up to a second old.",
-    "discovery",
-    Access.OPEN,
-    (ResponseSpec(200, "A page of hosts, by id.", HostBriefs),),
-    query=Page,
-)
-HOSTS = Operation(
-    "list_hosts",
-    "GET",
-    "/api/v3/hosts",
-    "Hosts in full",
-    "Every host that this gateway knows, with its state, the reason and since when.",
-    "hosts",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of hosts, by id.", HostFulls),),
-    query=Page,
-)
-HOST = Operation(
-    "read_host",
-    "GET",
-    "/api/v3/hosts/{host_id}",
-    "One host in full",
-    "A host that this gateway knows.",
-    "hosts",
-    Access.SERVICE,
-    (ResponseSpec(200, "The host.", HostFull),),
-)
 
-
-class HostsApi:
-    """Lists hosts. `public` omits unverified hosts, because anyone on NATS could announce them."""
+class HostsApi(Endpoints, tag="hosts"):
+    """Lists hosts. The public list omits unverified hosts, which anyone on NATS could announce."""
 
     def __init__(self, gateway: Context, known: KnownHosts, dialled: TunnelledHosts) -> None:
         relay = gateway.api.relay
@@ -72,10 +46,20 @@ class HostsApi:
         self._made_at = float("-inf")
         self._made = asyncio.Lock()
         self._hosts: list[tuple[str, str]] = []
-        self.public: tuple[Bound, ...] = ((HOSTS_IN_BRIEF, self._page),)
-        self.bounds = (relay.bind(HOSTS, self._list), relay.bind(HOST, self._host))
+        self.bounds = relay.extend(self.bounds)
 
-    async def _list(self, call: ReadCall) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/hosts",
+        ResponseSpec(200, "A page of hosts, by id.", HostFulls),
+        query=Page,
+        relayed=True,
+    )
+    async def list_hosts(self, call: ReadCall) -> Reply:
+        """Hosts in full.
+
+        Every host that this gateway knows, with its state, the reason and since when.
+        """
         page: Page = call.query
         later = (host for host in self._known.all() if host.host_id > page.cursor)
         found = heapq.nsmallest(page.limit + 1, later, key=lambda host: host.host_id)
@@ -90,7 +74,14 @@ class HostsApi:
             }
         )
 
-    async def _host(self, call: ReadCall) -> Reply:
+    @endpoint(
+        "GET", "/api/v3/hosts/{host_id}", ResponseSpec(200, "The host.", HostFull), relayed=True
+    )
+    async def read_host(self, call: ReadCall) -> Reply:
+        """One host in full.
+
+        A host that this gateway knows.
+        """
         host = self._known.find(call.path["host_id"])
         if host is None:
             raise unknown_host(call.path["host_id"])
@@ -98,7 +89,19 @@ class HostsApi:
         desired = desired_of(self._gateway)
         return Reply(host_json(host, now, time.time() - now, dialled, desired))
 
-    async def _page(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        "/api/v3/discovery/hosts",
+        ResponseSpec(200, "A page of hosts, by id.", HostBriefs),
+        tag="discovery",
+        access=Access.OPEN,
+        query=Page,
+    )
+    async def discover_hosts(self, call: Call) -> web.Response:
+        """Hosts in brief.
+
+        The hosts of this cluster that were verified, up to a second old.
+        """
         asked: Page = call.query
         async with self._made:
             if time.monotonic() - self._made_at >= KEPT_SECONDS:

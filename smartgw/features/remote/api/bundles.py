@@ -15,11 +15,11 @@ from smartgw.control.api.fields import Id, Model
 from smartgw.control.api.operations import (
     About,
     Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import AWAY, REFUSED, no_state, sees, unavailable
 from smartgw.control.api.responses import ApiError, BadBody, unauthorized
@@ -67,64 +67,31 @@ class WhoseBundle(Model):
     )
 
 
-EXPORT = Operation(
-    "make_bundle",
-    "GET",
-    "/api/v3/bundle",
-    "The state in one signed file",
-    "It has the digests of keys and tokens, and the secrets as the vault has sealed them.",
-    "bundles",
-    Access.SERVICE,
-    (ResponseSpec(200, "The bundle."), REFUSED, AWAY),
-    query=WhoseBundle,
-    media_type=MEDIA_TYPE,
-    right=Right.GATEWAYS,
-    about=About.TENANTS,
-)
-POLL = Operation(
-    "poll_bundle",
-    "GET",
-    f"{PATH}/bundle",
-    "The next bundle of a gateway apart",
-    f"Waits up to {POLL_SECONDS} s for another version than `have`. If that version is known here, "
-    "the answer has only the head and the records that differ.",
-    "bundles",
-    Access.GATEWAY,
-    (
-        ResponseSpec(200, "The bundle, or a difference."),
-        ResponseSpec(304, "The version is still the same."),
-        REFUSED,
-        AWAY,
-    ),
-    query=BundleHad,
-    media_type=MEDIA_TYPE,
-)
-REPORT = Operation(
-    "report_gateway",
-    "POST",
-    f"{PATH}/report",
-    "The report of a gateway apart",
-    "This gateway passes it on to all others.",
-    "gateway",
-    Access.GATEWAY,
-    (ResponseSpec(204, "It is passed on."), REFUSED, AWAY),
-    takes=("application/json",),
-    most=MAX_BYTES,
-)
-
-
-class BundlesApi:
-    """`bounds` are the operations of services, `for_gateways` those of gateways apart."""
+class BundlesApi(Endpoints, tag="bundles"):
+    """Bundles for operators and for remote gateways."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._source = BundleSource()
         self._aside = BackgroundExecutor()
         self._polls: Counter[str] = Counter()
-        self.bounds: tuple[Bound, ...] = ((EXPORT, self._export),)
-        self.for_gateways: tuple[Bound, ...] = ((POLL, self._poll), (REPORT, self._report))
 
-    async def _export(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        "/api/v3/bundle",
+        ResponseSpec(200, "The bundle."),
+        REFUSED,
+        AWAY,
+        query=WhoseBundle,
+        media_type=MEDIA_TYPE,
+        right=Right.GATEWAYS,
+        about=About.TENANTS,
+    )
+    async def make_bundle(self, call: Call) -> web.Response:
+        """The state in one signed file.
+
+        It has the digests of keys and tokens, and the secrets as the vault has sealed them.
+        """
         name, settings = call.query.gateway, self._gateway.settings
         desired = self._durable().desired
         if name is None:
@@ -139,7 +106,22 @@ class BundlesApi:
         call.need()
         return await self._next(desired, found, BundleHad())
 
-    async def _poll(self, call: Call) -> web.Response:
+    @endpoint(
+        "GET",
+        f"{PATH}/bundle",
+        ResponseSpec(200, "The bundle, or a difference."),
+        ResponseSpec(304, "The version is still the same."),
+        REFUSED,
+        AWAY,
+        description=f"Waits up to {POLL_SECONDS} s for another version than `have`. If that "
+        "version is known here, the answer has only the head and the records that "
+        "differ.",
+        access=Access.GATEWAY,
+        query=BundleHad,
+        media_type=MEDIA_TYPE,
+    )
+    async def poll_bundle(self, call: Call) -> web.Response:
+        """The next bundle of a gateway apart."""
         caller = self._caller(call)
         if self._polls[caller.gateway] >= _MAX_POLLS:
             message = f"{_MAX_POLLS} requests of this gateway wait already; register each gateway"
@@ -182,7 +164,22 @@ class BundlesApi:
             return web.Response(status=304, headers=fields)
         return web.Response(body=data, content_type=MEDIA_TYPE, headers=fields)
 
-    async def _report(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        f"{PATH}/report",
+        ResponseSpec(204, "It is passed on."),
+        REFUSED,
+        AWAY,
+        tag="gateway",
+        access=Access.GATEWAY,
+        takes=("application/json",),
+        most=MAX_BYTES,
+    )
+    async def report_gateway(self, call: Call) -> Reply:
+        """The report of a gateway apart.
+
+        This gateway passes it on to all others.
+        """
         caller, settings = self._caller(call), self._gateway.settings
         check_free(self._gateway, caller.gateway)
         try:

@@ -17,12 +17,11 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Page, StoredObject, StoredPage, Time, request_model
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter, rfc3339
@@ -63,79 +62,8 @@ class GatewayList(StoredPage):
     gateways: list[GatewayResource]
 
 
-LIST_APART = Operation(
-    "list_gateways_apart",
-    "GET",
-    "/api/v3/gateways-apart",
-    "Registered gateways apart",
-    "Whether they run or not.",
-    "bundles",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of registrations.", GatewayList), AWAY),
-    query=Page,
-    about=About.TENANTS,
-)
-READ_GATEWAY = Operation(
-    "read_gateway",
-    "GET",
-    PATH,
-    "The registration of a gateway apart",
-    "Without its token.",
-    "bundles",
-    Access.SERVICE,
-    (ResponseSpec(200, "The registration.", GatewayResource), AWAY),
-    versioned=True,
-    about=About.TENANTS,
-)
-PUT_GATEWAY = Operation(
-    "put_gateway",
-    "PUT",
-    PATH,
-    "Register a gateway apart, or change its tenants",
-    "The token is in the first answer and never again. Later changes keep it.",
-    "bundles",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Replaced, or the same as before.", GatewayResource),
-        ResponseSpec(201, "Registered.", GatewayMade),
-        REFUSED,
-        AWAY,
-    ),
-    body=GatewayWrite,
-    versioned=True,
-    right=Right.GATEWAYS,
-    about=About.TENANTS,
-)
-ROTATE_GATEWAY = Operation(
-    "rotate_gateway",
-    "POST",
-    f"{PATH}/rotate",
-    "Give a gateway apart another token",
-    "The token before counts until the new one is used, for 24 hours at most.",
-    "bundles",
-    Access.SERVICE,
-    (ResponseSpec(200, "The new token.", GatewayMade), REFUSED, AWAY),
-    versioned=True,
-    right=Right.GATEWAYS,
-    about=About.TENANTS,
-)
-DELETE_GATEWAY = Operation(
-    "delete_gateway",
-    "DELETE",
-    PATH,
-    "Remove a gateway apart",
-    "It gets no more bundles, and nobody waits for it. It serves its last bundle until it ends.",
-    "bundles",
-    Access.SERVICE,
-    (ResponseSpec(204, "It is removed."), REFUSED, AWAY),
-    versioned=True,
-    right=Right.GATEWAYS,
-    about=About.TENANTS,
-)
-
-
-class RegistrationsApi:
-    """The operations are in `bounds`."""
+class RegistrationsApi(Endpoints, tag="bundles"):
+    """Registrations of remote gateways."""
 
     def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
@@ -146,19 +74,55 @@ class RegistrationsApi:
             name="gateway",
             shown=_json,
         )
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_APART, partial(self._records.page, members="gateways")),
-            (READ_GATEWAY, self._read),
-            (PUT_GATEWAY, self._put),
-            (ROTATE_GATEWAY, self._rotate),
-            (DELETE_GATEWAY, self._delete),
-        )
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/gateways-apart",
+        ResponseSpec(200, "A page of registrations.", GatewayList),
+        AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_gateways_apart(self, call: Call) -> Reply:
+        """Registered gateways apart.
+
+        Whether they run or not.
+        """
+        return await self._records.page(call, "gateways")
+
+    @endpoint(
+        "GET",
+        PATH,
+        ResponseSpec(200, "The registration.", GatewayResource),
+        AWAY,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def read_gateway(self, call: Call) -> Reply:
+        """The registration of a gateway apart.
+
+        Without its token.
+        """
         name = _name(call)
         return self._records.read(call, gateway_key(name), name)
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        PATH,
+        ResponseSpec(200, "Replaced, or the same as before.", GatewayResource),
+        ResponseSpec(201, "Registered.", GatewayMade),
+        REFUSED,
+        AWAY,
+        body=GatewayWrite,
+        versioned=True,
+        right=Right.GATEWAYS,
+        about=About.TENANTS,
+    )
+    async def put_gateway(self, call: Call) -> Reply:
+        """Register a gateway apart, or change its tenants.
+
+        The token is in the first answer and never again. Later changes keep it.
+        """
         name, tenants = _name(call), tuple(sorted({*call.body.tenants}))
         for tenant in sorted(tenants, key=call.sees):
             call.allow(tenant)
@@ -173,7 +137,21 @@ class RegistrationsApi:
         reply = await self._records.change(call, gateway_key(name), registered, {"apart": name})
         return replace(reply, body=reply.body | access) if reply.status == 201 else reply
 
-    async def _rotate(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        f"{PATH}/rotate",
+        ResponseSpec(200, "The new token.", GatewayMade),
+        REFUSED,
+        AWAY,
+        versioned=True,
+        right=Right.GATEWAYS,
+        about=About.TENANTS,
+    )
+    async def rotate_gateway(self, call: Call) -> Reply:
+        """Give a gateway apart another token.
+
+        The token before counts until the new one is used, for 24 hours at most.
+        """
         name, access = _name(call), self._access()
 
         def rotated(before: Record | None) -> Record:
@@ -185,7 +163,21 @@ class RegistrationsApi:
         reply = await self._records.change(call, key, rotated, {"apart": name}, "rotate")
         return replace(reply, body=reply.body | access)
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        PATH,
+        ResponseSpec(204, "It is removed."),
+        REFUSED,
+        AWAY,
+        versioned=True,
+        right=Right.GATEWAYS,
+        about=About.TENANTS,
+    )
+    async def delete_gateway(self, call: Call) -> Reply:
+        """Remove a gateway apart.
+
+        It gets no more bundles, and nobody waits for it. It serves its last bundle until it ends.
+        """
         name = _name(call)
         return await self._records.delete(call, gateway_key(name), {"apart": name})
 

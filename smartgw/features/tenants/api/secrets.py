@@ -3,7 +3,6 @@
 import contextlib
 import hmac
 from dataclasses import replace
-from functools import partial
 from typing import Annotated, Any, Final
 
 from pydantic import Field
@@ -15,12 +14,11 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Id, Model, Page, StoredObject, StoredPage, judged
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import AWAY, REFUSED, Records, etag_of, updated_at
 from smartgw.control.api.responses import ApiError, parameter
@@ -72,62 +70,10 @@ class SecretList(StoredPage):
 
 
 _STORED: Final = ResponseSpec(200, "Replaced, or the same as before.", SecretResource)
-LIST_SECRETS = Operation(
-    "list_secrets",
-    "GET",
-    "/api/v3/secrets",
-    "The names of secrets",
-    "No operation returns their values.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of secrets.", SecretList), AWAY),
-    query=Page,
-    about=About.TENANTS,
-)
-PUT_SECRET = Operation(
-    "put_secret",
-    "PUT",
-    _PATH,
-    "Store a secret",
-    "Plugins name it as `secret:NAME`. A new value is in force everywhere within two seconds.",
-    "tenants",
-    Access.SERVICE,
-    (_STORED, ResponseSpec(201, "Created.", SecretResource), REFUSED, AWAY),
-    query=WhoseSecret,
-    body=SecretWrite,
-    versioned=True,
-    about=About.TENANTS,
-)
-RESEAL_SECRET = Operation(
-    "reseal_secret",
-    "POST",
-    f"{_PATH}/reseal",
-    "Encrypt a secret with the vault's present key",
-    "Do this after a change of `vault.key_file`, while the key before is the second one.",
-    "tenants",
-    Access.SERVICE,
-    (_STORED, REFUSED, AWAY),
-    query=WhoseSecret,
-    versioned=True,
-    about=About.TENANTS,
-)
-DELETE_SECRET = Operation(
-    "delete_secret",
-    "DELETE",
-    _PATH,
-    "Delete a secret",
-    "409 `in_use` while rules name it.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(204, "It is deleted."), REFUSED, AWAY),
-    query=WhoseSecret,
-    versioned=True,
-    about=About.TENANTS,
-)
 
 
-class SecretsApi:
-    """The operations are in `bounds`."""
+class SecretsApi(Endpoints, tag="tenants"):
+    """Secrets of tenants and of the platform."""
 
     def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
@@ -138,14 +84,39 @@ class SecretsApi:
             name="secret",
             shown=_json,
         )
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_SECRETS, partial(self._records.page, members="secrets")),
-            (PUT_SECRET, self._put),
-            (RESEAL_SECRET, self._reseal),
-            (DELETE_SECRET, self._delete),
-        )
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/secrets",
+        ResponseSpec(200, "A page of secrets.", SecretList),
+        AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_secrets(self, call: Call) -> Reply:
+        """The names of secrets.
+
+        No operation returns their values.
+        """
+        return await self._records.page(call, "secrets")
+
+    @endpoint(
+        "PUT",
+        _PATH,
+        _STORED,
+        ResponseSpec(201, "Created.", SecretResource),
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        body=SecretWrite,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def put_secret(self, call: Call) -> Reply:
+        """Store a secret.
+
+        Plugins name it as `secret:NAME`. A new value is in force everywhere within two seconds.
+        """
         (tenant, name), vault = _named(call), self._vault()
         key, value = secret_key(tenant, name), call.body.value.encode()
 
@@ -158,7 +129,21 @@ class SecretsApi:
 
         return await self._records.change(call, key, sealed, {"secret": name})
 
-    async def _reseal(self, call: Call) -> Reply:
+    @endpoint(
+        "POST",
+        f"{_PATH}/reseal",
+        _STORED,
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def reseal_secret(self, call: Call) -> Reply:
+        """Encrypt a secret with the vault's present key.
+
+        Do this after a change of `vault.key_file`, while the key before is the second one.
+        """
         (tenant, name), vault = _named(call), self._vault()
         key = secret_key(tenant, name)
 
@@ -174,7 +159,21 @@ class SecretsApi:
 
         return await self._records.change(call, key, sealed, {"secret": name}, "reseal")
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint(
+        "DELETE",
+        _PATH,
+        ResponseSpec(204, "It is deleted."),
+        REFUSED,
+        AWAY,
+        query=WhoseSecret,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def delete_secret(self, call: Call) -> Reply:
+        """Delete a secret.
+
+        409 `in_use` while rules name it.
+        """
         tenant, name = _named(call)
         return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
 

@@ -11,12 +11,11 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.fields import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
     About,
-    Access,
-    Bound,
     Call,
-    Operation,
+    Endpoints,
     Reply,
     ResponseSpec,
+    endpoint,
 )
 from smartgw.control.api.resources import (
     AWAY,
@@ -75,92 +74,58 @@ class TenantList(StoredPage):
     tenants: list[TenantResource]
 
 
-LIST_TENANTS = Operation(
-    "list_tenants",
-    "GET",
-    "/api/v3/tenants",
-    "Tenants that have a record",
-    "Any other tenant has the default quotas.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(200, "A page of tenants.", TenantList), AWAY),
-    query=Page,
-    about=About.TENANTS,
-)
-READ_TENANT = Operation(
-    "read_tenant",
-    "GET",
-    _PATH,
-    "What a tenant may have",
-    "As it is in force at this gateway.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(200, "The tenant.", TenantResource), AWAY),
-    versioned=True,
-    about=About.TENANTS,
-)
-READ_QUOTAS = Operation(
-    "read_quotas",
-    "GET",
-    f"{_PATH}/quotas",
-    "The quotas of a tenant and their usage",
-    "Also for a tenant without a record. The usage of API request quotas is this gateway's.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(200, "The quotas.", TenantQuotas), AWAY),
-    about=About.TENANTS,
-)
-PUT_TENANT = Operation(
-    "put_tenant",
-    "PUT",
-    _PATH,
-    "Set the quotas and entitlements of a tenant",
-    "A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.",
-    "tenants",
-    Access.SERVICE,
-    (
-        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
-        ResponseSpec(201, "Created.", TenantResource),
-        REFUSED,
-        AWAY,
-    ),
-    body=TenantWrite,
-    versioned=True,
-)
-DELETE_TENANT = Operation(
-    "delete_tenant",
-    "DELETE",
-    _PATH,
-    "Delete the record of a tenant",
-    "409 `in_use` while it has apps.",
-    "tenants",
-    Access.SERVICE,
-    (ResponseSpec(204, "It is deleted."), REFUSED, AWAY),
-    versioned=True,
-)
-
-
-class TenantsApi:
-    """The operations are in `bounds`. `durable` returns the store, or None without one."""
+class TenantsApi(Endpoints, tag="tenants"):
+    """Tenants and their quotas. `durable` returns the store, or None without one."""
 
     def __init__(self, durable: DurableSource, audit: Audit, admission: TenantAdmission) -> None:
         self._durable = durable
         self._admission = admission
         self._ledger = Ledger()
         self._records = Records(durable, audit, kind=TENANTS, name="tenant", shown=_json)
-        self.bounds: tuple[Bound, ...] = (
-            (LIST_TENANTS, partial(self._records.page, members="tenants")),
-            (READ_TENANT, self._read),
-            (READ_QUOTAS, self._quotas),
-            (PUT_TENANT, self._put),
-            (DELETE_TENANT, self._delete),
-        )
 
-    async def _read(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        "/api/v3/tenants",
+        ResponseSpec(200, "A page of tenants.", TenantList),
+        AWAY,
+        query=Page,
+        about=About.TENANTS,
+    )
+    async def list_tenants(self, call: Call) -> Reply:
+        """Tenants that have a record.
+
+        Any other tenant has the default quotas.
+        """
+        return await self._records.page(call, "tenants")
+
+    @endpoint(
+        "GET",
+        _PATH,
+        ResponseSpec(200, "The tenant.", TenantResource),
+        AWAY,
+        versioned=True,
+        about=About.TENANTS,
+    )
+    async def read_tenant(self, call: Call) -> Reply:
+        """What a tenant may have.
+
+        As it is in force at this gateway.
+        """
         name = _name(call)
         return self._records.read(call, tenant_key(name), name)
 
-    async def _quotas(self, call: Call) -> Reply:
+    @endpoint(
+        "GET",
+        f"{_PATH}/quotas",
+        ResponseSpec(200, "The quotas.", TenantQuotas),
+        AWAY,
+        about=About.TENANTS,
+    )
+    async def read_quotas(self, call: Call) -> Reply:
+        """The quotas of a tenant and their usage.
+
+        Also for a tenant without a record. The usage of API request quotas is this gateway's.
+        """
         name = _name(call)
         call.allow(name)
         if (durable := self._durable()) is None:
@@ -184,7 +149,21 @@ class TenantsApi:
         ]
         return Reply(TenantQuotas(tenant=name, quotas=quotas))
 
-    async def _put(self, call: Call) -> Reply:
+    @endpoint(
+        "PUT",
+        _PATH,
+        ResponseSpec(200, "Replaced, or the same as before.", TenantResource),
+        ResponseSpec(201, "Created.", TenantResource),
+        REFUSED,
+        AWAY,
+        body=TenantWrite,
+        versioned=True,
+    )
+    async def put_tenant(self, call: Call) -> Reply:
+        """Set the quotas and entitlements of a tenant.
+
+        A write beyond these bounds is 403 `not_entitled`. What the tenant has already stays.
+        """
         wanted: TenantWrite = call.body
         tenant = tenant_of(_name(call), wanted)
 
@@ -196,7 +175,12 @@ class TenantsApi:
 
         return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
 
-    async def _delete(self, call: Call) -> Reply:
+    @endpoint("DELETE", _PATH, ResponseSpec(204, "It is deleted."), REFUSED, AWAY, versioned=True)
+    async def delete_tenant(self, call: Call) -> Reply:
+        """Delete the record of a tenant.
+
+        409 `in_use` while it has apps.
+        """
         name = _name(call)
         return await self._records.delete(call, tenant_key(name), {"tenant": name})
 
