@@ -1,34 +1,33 @@
 """Explains how a request would be routed, and why, without sending it (contract 10.4).
 
-It asks the real parser, filters, limits and circuit breakers, but charges, counts and logs nothing.
+It walks the real filter table and asks the real limits and circuit breakers, but charges, counts
+and logs nothing. A filter is run only if it has no side effects.
 The result is JSON, because another process may ask for it.
 """
 
 import math
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from smartgw.base.errors import ANSWERS, REFUSED_MESSAGE, Reason, counted
-from smartgw.features.apps.describe import match_text
-from smartgw.features.metering.data.call import MeteredCall
+from smartgw.base.errors import REFUSED_MESSAGE, Reason
 from smartgw.proxy import upstreams
+from smartgw.proxy.hooks import Recorder
 from smartgw.proxy.limits.filter import UNLIMITED
 from smartgw.proxy.load_balancer import fails
+from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import reason_of
 from smartgw.routing import cors
 from smartgw.routing.clusters.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
 from smartgw.routing.policy import write_sticky
+from smartgw.routing.rules.describe import match_text
+from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
 from smartgw_hosts.http.heads import Bounds, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
-
-if TYPE_CHECKING:
-    from smartgw.proxy.proxy import Proxy
-    from smartgw.routing.rules.routed import DeployedCall, Routed
 
 MAX_ROUTES: Final = 20
 
@@ -57,144 +56,58 @@ class Question:
 class Explanation:
     """Builds the answer to one `Question`.
 
-    `priced`: the request, if it has a cost, whose budgets somebody else has to look at.
+    Args:
+        now: the monotonic time of the hypothetical request.
     """
 
-    def __init__(
-        self,
-        proxy: "Proxy",
-        client: Downstream,
-        bounds: Bounds,
-        patience: float,
-        question: Question,
-        now: float,
-    ) -> None:
-        """Args:
-        client: the connection that the request would arrive on.
-        patience: seconds until the response head would be due.
-        """
+    def __init__(self, proxy: Proxy, question: Question, now: float) -> None:
         self._proxy = proxy
-        self._client = client
-        self._patience = patience
-        self._bounds = bounds
+        self._filters = proxy.filters
         self._question = question
         self._now = now
-        self._steps: list[dict[str, str]] = []
-        self.priced: tuple[Exchange, MeteredCall] | None = None
-        self._found: dict[str, Any] = {
-            "outcome": "refused",
-            "status": None,
-            "reason": None,
-            "detail": "",
-            "hostname": None,
-            "app_id": None,
-            "policy": None,
-            "route": None,
-            "sticky": None,
-            "limit": None,
-            "cost": None,
-            "cors": None,
-            "attempts": [],
-        }
+        self._recorder = Recorder()
+        self._found = self._recorder.result
 
-    def make(self) -> dict[str, Any]:
-        """Return the explanation as JSON values. `say_left` adds to them."""
-        self._walk()
-        self._found["steps"] = self._steps
+    async def make(self, client: Downstream, bounds: Bounds, seconds: float) -> dict[str, Any]:
+        """Return the explanation as JSON values.
+
+        Args:
+            client: the connection that the request would arrive on.
+            bounds: the limits of a request head.
+            seconds: the timeout of the response head.
+        """
+        try:
+            request = parse_request(self._head(), self._proxy.request_names, bounds)
+        except MessageRefused as refused:
+            self._recorder.refuse("read", REFUSED_MESSAGE[refused.status], refused.reason)
+            return self._found
+        # Verifying a forward token would count it.
+        request.noted = {k: v for k, v in request.noted.items() if k != headers.FORWARD}
+        exchange = Exchange(client, request, self._now, seconds)
+        if self._passes_filters(exchange):
+            self._route(exchange)
+        for lookup in self._recorder.deferred:
+            await lookup()
         return self._found
 
-    def say_left(self, budgets: list[dict[str, Any]] | None) -> None:
-        """Add what is left of the budgets of a `priced` request, None if nobody knows that."""
-        found = self._found
-        if found["outcome"] == "forwarded":
-            self._say("budget", "the cluster that serves it charges it")
-            return
-        found["cost"]["budgets"], units = budgets, found["cost"]["units"] or 1
-        reason = Reason.COUNTERS_UNAVAILABLE if budgets is None else None
-        for budget in budgets or ():
-            name, left, limit = budget["name"], budget["remaining"], budget["limit"]
-            self._say("budget", f"{name}: {left:,} of {limit:,} are left")
-            if left < units:
-                reason = Reason.OVER_BUDGET if limit < units else reason or Reason.RATE_LIMITED
-        if reason is not None and found["outcome"] == "served":
-            found["attempts"] = []
-            self._refuse("budget", reason)
-
-    def _walk(self) -> None:
-        proxy = self._proxy
-        try:
-            request = parse_request(self._head(), proxy.request_names, self._bounds)
-        except MessageRefused as refused:
-            self._refuse("read", REFUSED_MESSAGE[refused.status], refused.reason)
-            return
-        # To judge a forward is to count it.
-        request.noted = {k: v for k, v in request.noted.items() if k != headers.FORWARD}
-        exchange = Exchange(self._client, request, self._now, self._patience)
-        filters = proxy.filters
-        reason = filters.identify(exchange)
-        if exchange.hostname:
-            self._found["hostname"] = exchange.hostname.decode()
-            self._say("identify", f"the hostname is {self._found['hostname']}")
-        if reason is None:
-            matched = filters.match(exchange)
-            # What opens a tunnel asks for no app.
-            reason = Reason.RESERVED_PATH if isinstance(matched, FilterAction) else matched
-        for rollout_id, _, new in () if exchange.side is None else exchange.side.keys:
-            rules = "new" if new else "old"
-            self._say("match", f"this caller has the {rules} rules of the rollout {rollout_id}")
-        self._limit(exchange)
-        vhost = exchange.vhost
-        if reason is not None:
-            if not self._is_full(exchange, reason):
-                inner = proxy.router.snapshot.lookup_inside(exchange.hostname)
-                internal = reason is Reason.UNKNOWN_HOST and inner is not None
-                told = "its app is internal, and served at listen.trusted only" if internal else ""
-                self._refuse("match", reason, told)
-            return
-        assert vhost is not None
-        if vhost is proxy.router.own_vhost:
-            self._say("match", "it is the gateway's own")
-            if not self._is_full(exchange, None):
-                self._found["outcome"] = "api"
-            return
-        self._match(vhost)
-        if filters.https is not None and filters.secure(exchange) is not None:
-            self._say("secure", f"by plain HTTP the answer is a redirect to {exchange.detail}")
-        filters.preflight(exchange)
-        if exchange.preflight is not None:
-            self._say("preflight", "answered here, host up or not; free")
-            self._found |= {"status": 204, "outcome": "preflight"}
-            self._say("limit", self._used())
-            return
-        if self._is_full(exchange, None):
-            return
-        reason = filters.bars(vhost, exchange.tenant, proxy.counters.in_flight)
-        if reason is not None:
-            self._refuse("admit", reason)
-            return
-        self._say("admit", "the gateway is not overloaded")
-        reason = filters.choose(exchange)
-        if reason is not None:
-            self._refuse("route", reason, exchange.detail)
-            if reason in (Reason.NO_ROUTE, Reason.NO_METHOD):
-                self._list_routes(vhost)
-            return
-        refusal = filters.callers.foresee(exchange, self._question.key)
-        if refusal is not None:
-            self._refuse("callers", refusal.reason, refusal.detail)
-            return
-        if vhost.policy.terms is not None:
-            self._say("callers", f"{exchange.caller} may call it")
-        if not self._price(exchange) or not self._model(exchange, vhost):
-            return
-        asked: VirtualHost | Reason = vhost
-        if exchange.routed is not None:
-            self._route(exchange.routed)
-            asked = self._upstream(exchange, exchange.routed, vhost)
-        if isinstance(asked, Reason):
-            self._refuse("upstream", asked)
-        else:
-            self._plan(exchange, asked)
+    def _passes_filters(self, exchange: Exchange) -> bool:
+        """Record each entry of the filter table. Return whether the request would be routed."""
+        built_in = {
+            "admit": self._admit,
+            "authenticate": self._authenticate,
+            "choose": self._choose,
+            "identify": self._identify,
+            "limit": self._limit,
+            "match": self._match,
+            "preflight": self._preflight,
+            "secure": self._secure,
+        }
+        for entry in self._filters.entries:
+            if entry.explain is not None and not entry.explain(self._recorder, exchange):
+                return False
+            if entry.name in built_in and not built_in[entry.name](exchange):
+                return False
+        return True
 
     def _head(self) -> bytes:
         """Return the request head, with only the fields that affect the decision."""
@@ -208,9 +121,114 @@ class Explanation:
             lines.append(asked.header)
         return "\r\n".join(lines).encode()
 
-    # ---- steps ----
+    # ---- the built-in filters: each method returns whether the request continues ----
 
-    def _match(self, vhost: VirtualHost) -> None:
+    def _identify(self, exchange: Exchange) -> bool:
+        reason = self._filters.identify(exchange)
+        if reason is not None:
+            self._refuse_unmatched(exchange, reason)
+        return reason is None
+
+    def _match(self, exchange: Exchange) -> bool:
+        result = self._filters.match(exchange)
+        for rollout_id, _, new in () if exchange.side is None else exchange.side.keys:
+            rules = "new" if new else "old"
+            self._recorder.step(
+                "match", f"this caller has the {rules} rules of the rollout {rollout_id}"
+            )
+        if result is not None:
+            # A request that opens a tunnel is not for an app.
+            reason = Reason.RESERVED_PATH if isinstance(result, FilterAction) else result
+            self._refuse_unmatched(exchange, reason)
+            return False
+        assert exchange.vhost is not None
+        if exchange.vhost is self._proxy.router.own_vhost:
+            self._recorder.step("match", "it is the gateway's own")
+            if self._within_limit(exchange):
+                self._found["outcome"] = "api"
+            return False
+        self._describe_app(exchange.vhost)
+        return True
+
+    def _preflight(self, exchange: Exchange) -> bool:
+        self._filters.preflight(exchange)
+        return True
+
+    def _secure(self, exchange: Exchange) -> bool:
+        # The redirect is reported for the URL, although a preflight itself is not redirected.
+        preflight, exchange.preflight = exchange.preflight, None
+        if self._filters.secure(exchange) is not None:
+            self._recorder.step(
+                "secure", f"by plain HTTP the answer is a redirect to {exchange.detail}"
+            )
+        exchange.preflight = preflight
+        return True
+
+    def _limit(self, exchange: Exchange) -> bool:
+        if exchange.preflight is None:
+            return self._within_limit(exchange)
+        self._recorder.step("preflight", "answered here, host up or not; free")
+        self._found.update(status=204, outcome="preflight")
+        self._within_limit(exchange, enforced=False)
+        return False
+
+    def _admit(self, exchange: Exchange) -> bool:
+        assert exchange.vhost is not None
+        reason = self._filters.bars(exchange.vhost, exchange.tenant, self._proxy.counters.in_flight)
+        if reason is None:
+            self._recorder.step("admit", "the gateway is not overloaded")
+        else:
+            self._recorder.refuse("admit", reason)
+        return reason is None
+
+    def _choose(self, exchange: Exchange) -> bool:
+        assert exchange.vhost is not None
+        reason = self._filters.choose(exchange)
+        if reason is not None:
+            self._recorder.refuse("route", reason, exchange.detail)
+        if reason in (Reason.NO_ROUTE, Reason.NO_METHOD):
+            self._list_routes(exchange.vhost)
+        return reason is None
+
+    def _authenticate(self, exchange: Exchange) -> bool:
+        assert exchange.vhost is not None
+        refusal = self._filters.callers.foresee(exchange, self._question.key)
+        if refusal is not None:
+            self._recorder.refuse("callers", refusal.reason, refusal.detail)
+        elif exchange.vhost.policy.terms is not None:
+            self._recorder.step("callers", f"{exchange.caller} may call it")
+        return refusal is None
+
+    def _refuse_unmatched(self, exchange: Exchange, reason: Reason) -> None:
+        """Record an early refusal. The rate limit takes precedence, as in `Proxy._stop`."""
+        if self._within_limit(exchange, enforced=reason not in UNLIMITED):
+            inner = self._proxy.router.snapshot.lookup_inside(exchange.hostname)
+            internal = reason is Reason.UNKNOWN_HOST and inner is not None
+            detail = "its app is internal, and served at listen.trusted only" if internal else ""
+            self._recorder.refuse("match", reason, detail)
+
+    def _within_limit(self, exchange: Exchange, *, enforced: bool = True) -> bool:
+        """Record the caller's rate limit. Return False if it refuses the request."""
+        limits = self._proxy.limits
+        limit, used, seconds = limits.look(exchange.vhost, exchange.client)
+        seconds = round(seconds, 3)
+        self._found["limit"] = {
+            "client": exchange.client,
+            "limit": limit,
+            "used": used,
+            "remaining": max(0, limit - used),
+            "reset_seconds": seconds,
+        }
+        usage = f"{used} of {limit} are used"
+        if used < limit or not enforced:
+            self._recorder.step("limit", usage)
+            return True
+        detail = limits.detail(exchange.vhost, exchange.client, math.ceil(seconds))
+        self._recorder.refuse("limit", Reason.RATE_LIMITED, detail)
+        self._found["steps"][-1]["result"] = f"{usage}: {detail}"
+        return False
+
+    def _describe_app(self, vhost: VirtualHost) -> None:
         policy = vhost.policy
         self._found["app_id"] = vhost.app_id
         self._found["policy"] = {
@@ -225,51 +243,33 @@ class Explanation:
         if self._question.origin:
             allowed = cors.allows(policy, self._question.origin.encode())
             self._found["cors"] = {"origin": self._question.origin, "allowed": allowed}
-        self._say("match", f"app {vhost.app_id}, {policy.state.value}")
-
-    def _price(self, exchange: Exchange) -> bool:
-        """Report what the request costs. Return False if the app has no such operation."""
-        call = self._proxy.filters.calls.foresee(exchange)
-        if isinstance(call, Reason):
-            self._refuse("price", call, exchange.detail)
-            return False
-        if call is not None:
-            units = None if call.format is not None else call.units
-            self._found["cost"] = {"units": units, "budgets": None}
-            told = "what it uses, by tokens" if units is None else counted(units, "unit")
-            self._say("price", f"it costs {told}")
-            self.priced = exchange, call
-        return True
-
-    def _model(self, exchange: Exchange, vhost: VirtualHost) -> bool:
-        """Report who would serve the first model of a catalogue, or its default. Return False if
-        nobody does.
-        """
-        catalogue = None if vhost.policy.terms is None else vhost.policy.terms.catalogue
-        if catalogue is None:
-            return True
-        model = catalogue.default or next(iter(catalogue.models), "")
-        reason = self._proxy.filters.catalogues.choose(exchange, catalogue, model)
-        if reason is not None:
-            self._refuse("model", reason)
-            return False
-        assert exchange.routed is not None
-        deployed = exchange.routed.deployed
-        assert deployed is not None
-        order = dict.fromkeys(one.deployment_id for one in (deployed, *deployed.others))
-        self._say("model", f"{model}, for example: {', then '.join(order)}")
-        return True
+        self._recorder.step("match", f"app {vhost.app_id}, {policy.state.value}")
 
     def _list_routes(self, vhost: VirtualHost) -> None:
         """Report the routes that the app has, in the order in which they are tried."""
         rows = () if vhost.policy.rules is None else vhost.policy.rules.rows
         for row in rows[:MAX_ROUTES]:
-            self._say("has route", f"{row.route.name}: {match_text(row)[:200]}")
+            self._recorder.step("has route", f"{row.route.name}: {match_text(row)[:200]}")
         if len(rows) > MAX_ROUTES:
             more = len(rows) - MAX_ROUTES
-            self._say("has route", f"and {more:,} more matches: smartgw rules {vhost.app_id}")
+            self._recorder.step(
+                "has route", f"and {more:,} more matches: smartgw rules {vhost.app_id}"
+            )
 
-    def _route(self, routed: "Routed") -> None:
+    # ---- the router ----
+
+    def _route(self, exchange: Exchange) -> None:
+        assert exchange.vhost is not None
+        asked: VirtualHost | Reason = exchange.vhost
+        if exchange.routed is not None:
+            self._describe_route(exchange.routed)
+            asked = self._upstream(exchange, exchange.routed, exchange.vhost)
+        if isinstance(asked, Reason):
+            self._recorder.refuse("upstream", asked)
+        else:
+            self._plan(exchange, asked)
+
+    def _describe_route(self, routed: Routed) -> None:
         """Report the route, and the plugins in the order in which the request meets them."""
         found, plugins = routed.found, [plugin.name for plugin in routed.plugins]
         if found is not None:
@@ -283,12 +283,12 @@ class Explanation:
                 "upstream": None,
                 "plugins": plugins,
             }
-            self._say("route", f"{route.name}, by match {number} of {len(route.matches)}")
+            self._recorder.step("route", f"{route.name}, by match {number} of {len(route.matches)}")
         if plugins:
-            self._say("plugins", ", ".join(plugins))
+            self._recorder.step("plugins", ", ".join(plugins))
 
     def _upstream(
-        self, exchange: Exchange, routed: "Routed", vhost: VirtualHost
+        self, exchange: Exchange, routed: Routed, vhost: VirtualHost
     ) -> VirtualHost | Reason:
         """Report the upstream that gets the request. Return it, or why none does."""
         reason = upstreams.prepare(exchange, routed)
@@ -302,7 +302,7 @@ class Explanation:
             self._found["route"]["upstream"] = routed.upstream
             others = [name for name in dict.fromkeys(routed.left) if name != routed.upstream]
             then = f"; without a healthy host {', then '.join(others)}" if others else ""
-            self._say("upstream", routed.upstream + then)
+            self._recorder.step("upstream", routed.upstream + then)
         return asked
 
     def _has_hosts(self, asked: VirtualHost) -> bool:
@@ -311,34 +311,6 @@ class Explanation:
             return bool(asked.hosts)
         view = self._proxy.router.view
         return bool(view.peers) and owner_elsewhere(view, asked.app_id) is not None
-
-    def _limit(self, exchange: Exchange) -> None:
-        limit, used, seconds = self._proxy.limits.look(exchange.vhost, exchange.client)
-        self._found["limit"] = {
-            "client": exchange.client,
-            "limit": limit,
-            "used": used,
-            "remaining": max(0, limit - used),
-            "reset_seconds": round(seconds, 3),
-        }
-
-    def _used(self) -> str:
-        return f"{self._found['limit']['used']} of {self._found['limit']['limit']} are used"
-
-    def _is_full(self, exchange: Exchange, reason: Reason | None) -> bool:
-        """Return whether the rate limit refuses the request, and then report that.
-
-        The limit takes precedence over `reason`, except for malformed requests.
-        """
-        limit = self._found["limit"]
-        if reason in UNLIMITED or limit["remaining"] > 0:
-            self._say("limit", self._used())
-            return False
-        limits, wait = self._proxy.limits, math.ceil(limit["reset_seconds"])
-        detail = limits.detail(exchange.vhost, exchange.client, wait)
-        self._refuse("limit", Reason.RATE_LIMITED, detail)
-        self._steps[-1]["result"] = f"{self._used()}: {detail}"
-        return True
 
     def _plan(self, exchange: Exchange, vhost: VirtualHost) -> None:
         """List the hosts and clusters that would be tried in turn if each one failed."""
@@ -350,42 +322,41 @@ class Explanation:
         alone = not view.peers or vhost.outside
         owned = upstreams.is_owned(exchange)
         owner = owner_elsewhere(view, vhost.app_id) if owned and not alone else None
-        if exchange.routed is not None and exchange.routed.deployed is not None:
-            attempts += self._model_attempts(exchange.routed.deployed)
+        if exchange.deployed is not None:
+            attempts += self._model_attempts(exchange.deployed)
         elif alone:
             if vhost.hosts:
                 attempts.append(local)
         else:
-            total = self._patience
             failover = proxy.router.failover.apart()
-            course = RetryPlan(failover, view, vhost.app_id, read=read, owned=owned)
+            plan = RetryPlan(failover, view, vhost.app_id, read=read, owned=owned)
             if owner is None:
-                course.after_local(now + total, made=bool(vhost.hosts))
+                plan.after_local(exchange.until, made=bool(vhost.hosts))
                 if vhost.hosts:
                     attempts.append(local)
             else:
-                begun = course.to_owner(owner, now + total, now, local=bool(vhost.hosts))
+                begun = plan.to_owner(owner, exchange.until, now, local=bool(vhost.hosts))
                 if begun is not None:
                     attempts.append(self._at(begun.place, begun.cluster, local))
             first = Outcome.REFUSED if attempts else Outcome.NOTHING
-            while course.attempt is not None and course.then(first) is NextAction.NEXT:
-                course.end(first, now, spoke=False)
-                following = course.next(now)
+            while plan.attempt is not None and plan.then(first) is NextAction.NEXT:
+                plan.end(first, now, spoke=False)
+                following = plan.next(now)
                 if following is None:
                     break
                 attempts.append(self._at(following.place, following.cluster, local))
                 first = Outcome.REFUSED
         whose = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
-        self._say("plan", whose if view.peers else "there is one cluster")
+        self._recorder.step("plan", whose if view.peers else "there is one cluster")
         if not attempts:
-            self._refuse("attempt", Reason.NO_UPSTREAM)
+            self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
             return
         forwarded = attempts[0]["place"] != "local"
         self._found["outcome"] = "forwarded" if forwarded else "served"
         if vhost.policy.sticky is not None:
             self._keep(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
 
-    def _model_attempts(self, first: "DeployedCall") -> list[dict[str, Any]]:
+    def _model_attempts(self, first: DeployedCall) -> list[dict[str, Any]]:
         """List the hosts and clusters of each deployment in the order of fallback."""
         router = self._proxy.router
         attempts: list[dict[str, Any]] = []
@@ -417,7 +388,7 @@ class Explanation:
             why = reason_of(vhost, exchange.request, exchange.client, host)
         host_id = None if host is None else host.host_id
         self._found["sticky"] = {"host_id": host_id, "why": why}
-        self._say("keep", f"{host_id or 'any host'}: {why}")
+        self._recorder.step("keep", f"{host_id or 'any host'}: {why}")
 
     def _local(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
         tried = [host for host in vhost.hosts if host.host_id not in skipped]
@@ -467,18 +438,3 @@ class Explanation:
             "hosts": [],
             "hosts_total": None,
         }
-
-    # ---- ends ----
-
-    def _refuse(self, step: str, reason: Reason, detail: str = "") -> None:
-        answer = ANSWERS[reason]
-        self._say(step, detail or answer.text)
-        self._found |= {
-            "outcome": "refused",
-            "status": answer.status,
-            "reason": reason.value,
-            "detail": detail or answer.text,
-        }
-
-    def _say(self, step: str, result: str) -> None:
-        self._steps.append({"step": step, "result": result})

@@ -3,6 +3,8 @@
 A filter returns None to continue, a `Reason` to refuse, or a `FilterAction`. A filter that asks a
 store returns `FilterAction.WAIT`. When the answer arrives, it calls `ExchangeHandler.resume`,
 unless the exchange is `stopped`. `Limits.charge` is an example.
+
+Features add their filters with `Filters.add` before the first request.
 """
 
 import random
@@ -15,13 +17,10 @@ from smartgw.base.fair_share import FairShare, connection_limits, may_have_more
 from smartgw.base.hostname import hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.features.metering.data.default_catalog import default_catalog
-from smartgw.features.metering.data.filter import CallMeter
-from smartgw.features.metering.data.models import Catalogues
-from smartgw.features.metering.data.stored_responses import StoredResponses
 from smartgw.proxy import edge
 from smartgw.proxy.auth.filter import Authenticator, reaches_tenant
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
+from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.limits.budgets import METERED
 from smartgw.proxy.limits.filter import Limits
@@ -30,6 +29,7 @@ from smartgw.proxy.router import Router
 from smartgw.proxy.upstreams import OFF
 from smartgw.routing import cors
 from smartgw.routing.canary import RolloutSide
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import PluginEntry
@@ -60,7 +60,9 @@ class Filters:
 
     Attributes:
         limits: the rate limits.
-        calls: holds and charges calls.
+        entries: the filter table, in the order in which a request passes it.
+        table: the functions of `entries`, for the request path.
+        receive_deployment: applies the `x-smartgw-deployment` header of a forwarded call.
         plugins: runs the plugins.
         callers: finds out who calls.
         platform: the plugins for all apps. None: they cannot be read, so no request may pass.
@@ -74,11 +76,7 @@ class Filters:
         self.limits = Limits(settings, handler)
         self.callers = Authenticator(handler, lambda: router.snapshot)
         self.plugins = PluginRunner(handler, router.pools.dialler, lambda: self.limits.store)
-        self.catalogues = Catalogues(settings, router)
-        self.responses = StoredResponses(router)
-        self.calls = CallMeter(
-            settings, handler, self.limits.meter, self.catalogues, self.responses, router.go_on
-        )
+        self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}
@@ -88,7 +86,17 @@ class Filters:
         self._id_count = 0
         self.https: HttpsRules | None = None
         self.tracer: Tracer | None = None
-        self.table: tuple[Filter, ...] = FILTERS
+        self.entries = [
+            Filter("identify", self.identify),
+            Filter("match", self.match),
+            Filter("preflight", self.preflight),
+            Filter("limit", self.limit),
+            Filter("admit", self.admit),
+            Filter("choose", self.choose),
+            Filter("authenticate", self.authenticate),
+            Filter("plug", self.plug),
+        ]
+        self.table = tuple(entry.run for entry in self.entries)
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -99,7 +107,6 @@ class Filters:
         self._clients, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
         self.limits.configure(settings)
         self.callers.configure(settings.auth)
-        self.calls.configure(settings)
         self.plugins.configure(settings.plugins)
         self.plugins.head_bounds = Bounds(
             head=settings.limits.head_bytes,
@@ -107,17 +114,26 @@ class Filters:
             field_line=settings.limits.field_line_bytes,
             target=settings.limits.target_bytes,
         )
-        self.catalogues.configure(settings)
+
+    def add(self, entry: Filter, *, before: str | None = None) -> None:
+        """Add a filter before the filter with the name `before`, or else at the end of the table.
+
+        Call this before the first request, because a waiting request remembers its position.
+        """
+        names = [one.name for one in self.entries]
+        self.entries.insert(len(names) if before is None else names.index(before), entry)
+        self.table = tuple(one.run for one in self.entries)
 
     def serve_https(self, rules: HttpsRules) -> None:
         """Add the filters for TLS."""
         self.https = rules
-        self.table = FILTERS_WITH_TLS if self.tracer is None else TRACED_WITH_TLS
+        self.add(Filter("direct", self.direct), before="match")
+        self.add(Filter("secure", self.secure), before="limit")
 
     def trace_by(self, tracer: "Tracer") -> None:
         """Add the filter for traces."""
         self.tracer = tracer
-        self.table = TRACED if self.https is None else TRACED_WITH_TLS
+        self.add(Filter("trace", self.trace), before=self.entries[1].name)
 
     def identify(self, exchange: Exchange) -> Reason | None:
         """Determine the client and the request id. Refuse loops, CONNECT and TRACE."""
@@ -135,8 +151,8 @@ class Filters:
             exchange.client = mark.client
             exchange.forwarding = address.marked_forwarding(request, mark)
             deployment = noted.get(headers.DEPLOYMENT)
-            if deployment is not None:
-                self.catalogues.receive(exchange, mark, deployment)
+            if deployment is not None and self.receive_deployment is not None:
+                self.receive_deployment(exchange, mark, deployment)
             charge = noted.get(headers.CHARGE)
             if charge is not None:
                 receive_charge(exchange, charge)
@@ -219,7 +235,7 @@ class Filters:
             if vhost is None and exchange.downstream.client_address.inside:
                 vhost = snapshot.lookup_inside(exchange.hostname)
             if vhost is None and self._default_catalog is not None:
-                vhost = default_catalog(exchange, snapshot, self._default_catalog)
+                vhost = _default_catalog(exchange, snapshot, self._default_catalog)
             if vhost is None:
                 reason = Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
                 return _of_no_app(exchange, reason)
@@ -422,14 +438,6 @@ class Filters:
             return None
         return self.plugins.request(exchange, routed)
 
-    def price(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Find out what the request costs, if the app or its caller may have budgets (14.10 to
-        14.12).
-        """
-        assert exchange.vhost is not None
-        free = exchange.vhost.policy.terms is None and exchange.consumer is None
-        return None if free else self.calls.begin(exchange)
-
     def leave(self, exchange: Exchange) -> None:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
@@ -438,8 +446,7 @@ class Filters:
 
 def _avoids_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
     """Return whether a peer has routed a request to a deployed app other than through a catalog."""
-    routed = exchange.routed
-    return vhost.policy.catalog_only and (routed is None or routed.deployed is None)
+    return vhost.policy.catalog_only and exchange.deployed is None
 
 
 def _connection_share(limit: int, busy: int) -> int:
@@ -452,24 +459,17 @@ def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterA
     return FilterAction.TUNNEL if exchange.request.target == TUNNEL_PATH else otherwise
 
 
-Filter = Callable[[Filters, Exchange], Reason | FilterAction | None]
-FILTERS_WITH_TLS: tuple[Filter, ...] = (
-    Filters.identify,
-    Filters.direct,
-    Filters.match,
-    Filters.preflight,
-    Filters.secure,
-    Filters.limit,
-    Filters.admit,
-    Filters.choose,
-    Filters.authenticate,
-    Filters.plug,
-    Filters.price,
-)
-"""The filters of a gateway with `listen.https`, in order."""
-_TLS_ONLY: tuple[Filter, ...] = (Filters.direct, Filters.secure)
-FILTERS: tuple[Filter, ...] = tuple(each for each in FILTERS_WITH_TLS if each not in _TLS_ONLY)
-"""The filters of a gateway without it."""
-TRACED_WITH_TLS: tuple[Filter, ...] = (Filters.identify, Filters.trace, *FILTERS_WITH_TLS[1:])
-TRACED: tuple[Filter, ...] = (Filters.identify, Filters.trace, *FILTERS[1:])
-"""The same where requests are traced."""
+def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> VirtualHost | None:
+    """Return the catalog `app_id` for a `/v1/` request to an IP address or `localhost` (13.14).
+
+    Other unknown hostnames stay unknown, so that DNS rebinding cannot reach the catalog.
+    """
+    hostname = exchange.hostname
+    is_address = hostname.startswith(b"[") or hostname.replace(b".", b"").isdigit()
+    if not (is_address or hostname == b"localhost"):
+        return None
+    if not exchange.request.target.startswith(b"/v1/"):
+        return None
+    vhost = snapshot.public_app(app_id)
+    terms = None if vhost is None else vhost.policy.terms
+    return None if terms is None or terms.catalogue is None else vhost

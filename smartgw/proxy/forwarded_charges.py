@@ -8,7 +8,6 @@ or a rewrite, neither says what the client called, so the sender adds `x-smartgw
 from typing import Final
 from urllib.parse import quote, unquote
 
-from smartgw.features.metering.data.operations import FORMATS, CallFormat
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
@@ -16,8 +15,6 @@ from smartgw.transport.exchange import Exchange
 
 PAID: Final = 0
 """The price of a request that another cluster has charged already."""
-_MAX_DIGITS: Final = 10
-"""Digits of the highest price."""
 
 
 def charge_line(exchange: Exchange) -> bytes | None:
@@ -32,7 +29,6 @@ def charge_line(exchange: Exchange) -> bytes | None:
     assert asked is not None
     routed = exchange.routed
     target = None if routed is None else routed.target
-    deployed = None if routed is None else routed.deployed
     same_app = asked.app_id == vhost.app_id
     if call is None:
         if same_app or asked.policy.terms is None:
@@ -40,10 +36,10 @@ def charge_line(exchange: Exchange) -> bytes | None:
         operation = ""
     elif call.paid:
         operation = f" {PAID}"
-    elif target is None and (same_app or deployed is not None):
+    elif target is None and (same_app or exchange.deployed is not None):
         return None
     else:
-        operation = f" {call.units if call.format is None else call.format.name}"
+        operation = f" {call.format_name or call.units}"
     return f"x-smartgw-charge: {quote(vhost.app_id)}{operation}".encode()
 
 
@@ -53,15 +49,6 @@ def receive_charge(exchange: Exchange, value: bytes) -> None:
     routed = exchange.routed = exchange.routed or Routed(None, ())
     routed.charged_app = unquote(app_id.decode("latin-1"))
     routed.operation = operation
-
-
-def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
-    """Return the format or the price that the sender of a forward gives, or None."""
-    if routed is None or not routed.operation:
-        return None
-    if routed.operation.isdigit() and len(routed.operation) <= _MAX_DIGITS:
-        return int(routed.operation)
-    return FORMATS.get(b"/v1/" + routed.operation)
 
 
 def charged_app(routed: Routed, serving: VirtualHost, snapshot: Snapshot) -> VirtualHost | None:

@@ -97,7 +97,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         lines.append(b"Allow: " + allow)
     if answer.status in (502, 503, 504) and request.method not in SAFE_METHODS:
         lines.append(b"X-Smartgw-Request-Sent: " + _SENT_WORDS[exchange.sent])
-    if reason is Reason.FORWARD_REFUSED and exchange.course is None:
+    if reason is Reason.FORWARD_REFUSED and exchange.plan is None:
         # It is we who refuse: the gateway that sent it is told, though no mark of it counts.
         lines += filter(
             None, [forward_status.line(reason, answer.status, b"none", other_epoch=None)]
@@ -164,8 +164,7 @@ def tell_sender(
     """
     epoch = view.epoch
     other = None if epoch == mark.epoch else epoch or "none"
-    call = exchange.call
-    declined = call is not None and call.fallback is not None and call.fallback.declined
+    declined = exchange.call is not None and exchange.call.declined
     if other is None and exchange.reason is None and not declined:
         return
     sent = _SENT_WORDS[exchange.sent]

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.failed_requests import MAX_PATH, SLOW, WrongRequest
@@ -15,20 +15,9 @@ from smartgw.base.telemetry.model_counts import CallReport, labels_of
 from smartgw.base.telemetry.outcomes import outcome_of
 from smartgw.base.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
 from smartgw.routing.credentials import masked
+from smartgw.transport.exchange import CallCost, Exchange
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
-
-CallCost = tuple[
-    str | None,  # id of the caller, None for an address
-    int | None,  # units that were reserved, None where no host of this cluster got the request
-    int | None,  # units that it cost
-    int | None,  # tokens of the prompt, None without a valid usage
-    int | None,  # those of them that the host had cached
-    int | None,  # tokens of the answer
-    int,  # how often the call moved to another model server
-]
 # A plain tuple, because building a NamedTuple costs ten times as much.
 Entry = tuple[
     float,  # start of the request: time.monotonic() seconds (loop.time() is the same clock)
@@ -117,22 +106,20 @@ _ASCII: Final = bytes(range(128))
 _THOUSANDTHS: Final = tuple(f"{number:03d}" for number in range(1000))
 
 
-def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
+def entry_of(exchange: Exchange, duration: float, own_cluster: str) -> Entry:
     """Return the log entry of a finished exchange. `own_cluster` is the cluster of this gateway."""
     request, reason, routed = exchange.request, exchange.reason, exchange.routed
     if routed is not None and routed.received is not None:
         request = routed.received
-    vhost, pool, course, mark = exchange.vhost, exchange.link, exchange.course, exchange.mark
+    vhost, pool, plan, mark = exchange.vhost, exchange.link, exchange.plan, exchange.mark
     cluster = host = None
     if pool is not None:
         host = pool.host_id or None
         if reason is None:
             cluster = pool.cluster_id or own_cluster
-    elif exchange.call is not None:
-        fallback = exchange.call.fallback
-        if fallback is not None and fallback.replayed and fallback.saved is not None:
-            host = fallback.saved.host_id or None
-            cluster = fallback.saved.cluster_id or own_cluster
+    elif exchange.call is not None and exchange.call.replayed_from is not None:
+        host = exchange.call.replayed_from[0] or None
+        cluster = exchange.call.replayed_from[1] or own_cluster
     route = upstream = None
     if routed is not None and routed.found is not None:
         route, upstream = routed.found.route.name, routed.upstream or None
@@ -159,7 +146,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
         cluster,
         exchange.forward,
         None if mark is None else mark.sender,
-        int(pool is not None) if course is None else course.made,
+        int(pool is not None) if plan is None else plan.made,
         route,
         upstream,
         _cost_of(exchange) if known else None,
@@ -169,7 +156,7 @@ def entry_of(exchange: "Exchange", duration: float, own_cluster: str) -> Entry:
     )
 
 
-def _login_failure(exchange: "Exchange") -> str:
+def _login_failure(exchange: Exchange) -> str:
     """Return how a login service made a request fail, or "" if none did."""
     if exchange.reason is Reason.AUTH_UNAVAILABLE:
         return exchange.detail
@@ -179,17 +166,11 @@ def _login_failure(exchange: "Exchange") -> str:
     return ""
 
 
-def _cost_of(exchange: "Exchange") -> CallCost:
+def _cost_of(exchange: Exchange) -> CallCost:
     """Return who has called, and what that cost."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
-    fallbacks = 0 if call is None or call.fallback is None else call.fallback.count
-    if call is None or call.settled is None:
-        return caller, None, None, None, None, None, fallbacks
-    units, tokens = call.settled.units, call.settled.tokens
-    if tokens is None:
-        return caller, call.reserved, units, None, None, None, fallbacks
-    return caller, call.reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks
+    return (caller, None, None, None, None, None, 0) if call is None else call.cost(caller)
 
 
 def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[Entry]]) -> None:

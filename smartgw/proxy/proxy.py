@@ -12,11 +12,9 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason, shed
 from smartgw.base.header_names import without_names
 from smartgw.base.telemetry.counters import Counters
-from smartgw.features.metering.data import cap_refusal
-from smartgw.features.metering.data.call import MeteredCall
-from smartgw.features.metering.data.stored_responses import reason_for_client
 from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.filters import Filters
+from smartgw.proxy.hooks import CallHandler, ModelRouting
 from smartgw.proxy.limits.filter import UNLIMITED
 from smartgw.proxy.local_reply import (
     Date,
@@ -33,6 +31,7 @@ from smartgw.proxy.log_line import entry_of
 from smartgw.proxy.plugins.body import too_large
 from smartgw.proxy.router import Router
 from smartgw.routing import cors
+from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
 from smartgw.routing.credentials import SUBPROTOCOLS
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.transport import headers
@@ -54,6 +53,11 @@ if TYPE_CHECKING:
 
 _OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
 """What a probe would be refused with (16.18). An outdated gateway may not know its hostname."""
+_HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
+    Reason.PEER_UNREACHABLE,
+    Reason.OWNER_UNCLEAR,
+}
+"""Reasons which mean that the host of a pinned call cannot be reached (13.25)."""
 _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
 
 
@@ -77,7 +81,6 @@ class Proxy(ExchangeHandler):
         self.filters = Filters(settings, self, self.router)
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
-        self._calls = self.filters.calls
         self._credentials = self.filters.callers.watch
         self._loop = pools.loop
         self._response_names = headers.response_names()
@@ -86,6 +89,11 @@ class Proxy(ExchangeHandler):
         self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
         self._read(settings)
+
+    def handle_calls(self, calls: CallHandler, models: ModelRouting) -> None:
+        """Set the hooks for the exchanges to which a filter attaches a `Call`."""
+        self.router.calls = calls
+        self.router.models = models
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
@@ -110,7 +118,7 @@ class Proxy(ExchangeHandler):
         """Run the filters from index `number`, then route the request."""
         filters = self.filters.table
         while number < len(filters):
-            result = filters[number](self.filters, exchange)
+            result = filters[number](exchange)
             number += 1
             if result is None:
                 continue
@@ -133,7 +141,7 @@ class Proxy(ExchangeHandler):
         self.router.route(exchange)
 
     def resume(self, exchange: Exchange, reason: Reason | None) -> None:
-        reason = reason or exchange.failure
+        reason = reason or exchange.refusal
         if reason is None and exchange.credential is not None:
             # The credential may have expired since the last periodic check.
             refusal = self._credentials.refusal(exchange)
@@ -157,7 +165,7 @@ class Proxy(ExchangeHandler):
             if reason in UNLIMITED:
                 self.limits.note(exchange)
             else:
-                exchange.failure = reason
+                exchange.refusal = reason
                 full = self.limits.charge(exchange)
                 if isinstance(full, FilterAction):
                     return
@@ -181,8 +189,7 @@ class Proxy(ExchangeHandler):
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
         exchange.received += len(payload)
-        call = exchange.call
-        if call is not None and self._calls.body(exchange, call, payload):
+        if exchange.call is not None and self.router.calls.request_body(exchange, payload):
             return
         routed = exchange.routed
         if routed is not None and routed.most is not None and exchange.received > routed.most:
@@ -208,17 +215,12 @@ class Proxy(ExchangeHandler):
                 trailers = without_names(trailers, exchange.routed.guarded)
         exchange.trailers = trailers
         if exchange.call is not None and exchange.call.holding:
-            self._calls.body_end(exchange, exchange.call)
-            return
-        if exchange.upstream is not None:
+            self.router.calls.request_end(exchange)
+        elif exchange.upstream is not None:
             exchange.sent = Sent.FULL
             exchange.upstream.send_end(trailers)
 
     # ---- it is on its way: see router.py ----
-
-    def reserve(self, exchange: Exchange) -> bool:
-        assert exchange.call is not None
-        return self._calls.reserve(exchange, exchange.call)
 
     def carry(self, exchange: Exchange, stream: UpstreamStream) -> None:
         self.router.carry(exchange, stream)
@@ -242,8 +244,6 @@ class Proxy(ExchangeHandler):
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         if exchange.routed is not None:
             exchange.routed.held = None
-        if exchange.call is not None:
-            exchange.call.refusal = None
         if exchange.link is not None:
             exchange.link.failed(exchange.app_id)
         if exchange.status:
@@ -267,7 +267,7 @@ class Proxy(ExchangeHandler):
             # Many clients of HTTP/1.1 take it for the answer (RFC 8297 3).
             return
         if exchange.call is not None:
-            self._calls.sanitize(exchange, exchange.call, head)
+            self.router.calls.sanitize(exchange, head)
         if head.marked:
             self._narrow_cookies(exchange, head)
             assert exchange.vhost is not None
@@ -276,39 +276,13 @@ class Proxy(ExchangeHandler):
             exchange.began = True
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        call = exchange.call
-        if call is not None and _may_refuse_cap(exchange, call, head):
-            call.refusal = cap_refusal.HeldRefusal(head)
-            self._hold_refusal(exchange, call, payload, done)
-        else:
-            self._reply(exchange, head, payload, done)
+        if exchange.call is not None:
+            self.router.calls.response(exchange, head, payload, done)
+        elif self.router.is_answer(exchange, head):
+            self.deliver(exchange, head, payload, done)
 
-    def _hold_refusal(
-        self, exchange: Exchange, call: MeteredCall, payload: bytes, done: bool
-    ) -> None:
-        """Collect an error response. If the gateway's cap caused it, correct the call (14.14)."""
-        refusal = call.refusal
-        assert refusal is not None
-        refusal.body += payload
-        fits = len(refusal.body) <= cap_refusal.MAX_BYTES
-        if fits and not done:
-            return
-        call.refusal = None
-        if fits and self._calls.correct_cap(call, refusal):
-            self.router.resend(exchange)
-            return
-        if done and refusal.head.length < 0:
-            refusal.head.length = len(refusal.body)
-            refusal.head.lines.append(b"Content-Length: %d" % len(refusal.body))
-        self._reply(exchange, refusal.head, refusal.body, done)
-
-    def _reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        call = exchange.call
-        if call is not None and call.fallback is not None:
-            if not self.router.is_model_answer(exchange, call.fallback, head, payload, done):
-                return
-        elif not self.router.is_answer(exchange, head):
-            return
+    def deliver(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        """Pass a response that is not retried through the plugins, and on to the client."""
         if exchange.vhost is self.router.own_vhost:
             full = self.limits.api_answered(exchange, head.noted.get(headers.CALLER))
             if full is not None:
@@ -324,7 +298,7 @@ class Proxy(ExchangeHandler):
             self._send_own(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
         if exchange.call is not None:
-            self._calls.sanitize(exchange, exchange.call, head)
+            self.router.calls.sanitize(exchange, head)
         routed = exchange.routed
         if (
             routed is None
@@ -350,9 +324,9 @@ class Proxy(ExchangeHandler):
     def _begin_reply(
         self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
     ) -> None:
-        exchange.kept = None
+        exchange.pending = None
         if exchange.call is not None:
-            payload = self._calls.answer(exchange, exchange.call, head, payload, done)
+            payload = self.router.calls.response_start(exchange, head, payload, done)
         exchange.sent_bytes = len(payload)
         self._complete(exchange, head)
         lines = head.lines
@@ -420,20 +394,12 @@ class Proxy(ExchangeHandler):
         return payload
 
     def reply_body(self, exchange: Exchange, payload: bytes) -> None:
-        call = exchange.call
-        if call is not None and call.refusal is not None:
-            self._hold_refusal(exchange, call, payload, done=False)
-            return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
             routed.held.parts.append(payload)
             return
-        if call is not None:
-            fallback = call.fallback
-            if fallback is not None and fallback.reading is not None:
-                fallback.reading.feed(payload)
-                return
-            payload = call.passing(payload)
+        if exchange.call is not None:
+            payload = self.router.calls.response_body(exchange, payload)
             if not payload:
                 return
         if routed is not None and routed.encoder is not None:
@@ -448,19 +414,15 @@ class Proxy(ExchangeHandler):
         nominated: frozenset[bytes] = frozenset(),
     ) -> None:
         """End the response. Only clients that accept trailers get them (RFC 9110 6.5.1)."""
-        if exchange.call is not None and exchange.call.refusal is not None:
-            self._hold_refusal(exchange, exchange.call, b"", done=True)
-            return
         routed = exchange.routed
         if routed is not None and routed.held is not None:
             routed.held.end = trailers, nominated
             return
-        call = exchange.call
-        if call is not None:
-            if call.fallback is not None and call.fallback.reading is not None:
-                self.router.fall_back(exchange, call.fallback)
+        if exchange.call is not None:
+            rest = self.router.calls.response_end(exchange)
+            if rest is None:
                 return
-            if rest := call.ended():
+            if rest:
                 self.reply_body(exchange, rest)
         if routed is not None and routed.encoder is not None:
             payload = routed.encoder.end()
@@ -496,7 +458,7 @@ class Proxy(ExchangeHandler):
             )
         elif self.router.is_answer(exchange, head):
             if exchange.call is not None:
-                self._calls.sanitize(exchange, exchange.call, head)
+                self.router.calls.sanitize(exchange, head)
             routed = exchange.routed
             if routed is not None and routed.plugins:
                 self._plugins.response(exchange, routed, head, b"", False)
@@ -522,17 +484,16 @@ class Proxy(ExchangeHandler):
             exchange.reached = pool.reached_limit()
             if exchange.reached is not None:
                 # The request never left our queue, so neither the app nor a peer is to blame.
-                self.router.end(exchange, None)
+                self.router.end_attempt(exchange, None)
                 self.give_up(exchange, Reason.OVERLOADED)
                 return
         stalled = by_client and exchange.status
-        ours = self.router.told(exchange, Reason.UPSTREAM_TIMEOUT)
+        ours = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
         self.give_up(exchange, Reason.CLIENT_STALLED if stalled else ours)
 
     def give_up(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         self.router.drop(exchange)
-        if exchange.course is not None:
-            self.router.end(exchange, reason)
+        self.router.end_attempt(exchange, OUTCOMES.get(reason))
         if exchange.status:
             exchange.reason = reason
             if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
@@ -560,8 +521,10 @@ class Proxy(ExchangeHandler):
                 return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._name_limit(exchange, reason) or detail
-        if exchange.call is not None:
-            reason = reason_for_client(exchange, reason)
+        pinned = exchange.call is not None and exchange.call.pinned_host is not None
+        # A forwarding gateway gets the original reason, because it may try another of our gateways.
+        if pinned and exchange.mark is None and reason in _HOST_UNREACHABLE:
+            reason = Reason.RESPONSE_UNAVAILABLE
         answer = answer_to(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
@@ -637,7 +600,7 @@ class Proxy(ExchangeHandler):
         if exchange.over:
             return
         exchange.over = True
-        exchange.pending = exchange.kept = None
+        exchange.pending = None
         if exchange.routed is not None:
             exchange.routed.encoder = None
         # First what would be lost for good if anything below failed.
@@ -648,9 +611,9 @@ class Proxy(ExchangeHandler):
         if exchange.admitted:
             self.filters.leave(exchange)
         if exchange.call is not None:
-            self._calls.settle(exchange, exchange.call)
-        if exchange.course is not None:
-            self.router.end(exchange, None)
+            self.router.calls.settle(exchange)
+        if exchange.attempts is not None:
+            self.router.end_attempt(exchange, None)
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)
         if self._log is not None:
@@ -694,16 +657,9 @@ class Proxy(ExchangeHandler):
 
     def _fail(self, exchange: Exchange) -> None:
         # The peer that has the request now is not to blame.
-        self.router.end(exchange, None)
+        self.router.end_attempt(exchange, None)
         self.give_up(exchange, Reason.INTERNAL_ERROR)
 
     def _cut(self, exchange: Exchange) -> None:
         exchange.downstream.reset()
         self.settle(exchange)
-
-
-def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
-    """Return whether a local host may be refusing the output cap that the gateway added."""
-    if call.plan is None or not call.plan.asks_cap or head.status not in cap_refusal.STATUSES:
-        return False
-    return exchange.forward is None and not exchange.began and call.body is not None

@@ -18,7 +18,7 @@ from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.weights import upstreams_of
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import is_reserved
-from smartgw.transport.exchange import SAFE_METHODS, Exchange
+from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
 from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import RequestHead
@@ -130,36 +130,13 @@ def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost
     return OFF.get(other.policy.state, other)
 
 
-def next_deployment(routed: Routed | None) -> bool:
-    """Make a model's next deployment the upstream of a call. Return False if none is left."""
-    if routed is None or routed.deployed is None or not routed.deployed.others:
-        return False
-    others = routed.deployed.others
-    routed.deployed = others[0]
-    routed.left = [HOSTS]
-    routed.deployed.others = others[1:]
-    return True
-
-
 def is_owned(exchange: Exchange) -> bool:
     """Return whether a cluster may own the app that is asked.
 
     Nobody owns addresses outside the clusters, and apps that serve models (13.17).
     """
-    asked, routed = exchange.asked, exchange.routed
-    outside = asked is not None and asked.outside
-    return not outside and (routed is None or routed.deployed is None)
-
-
-def changes_nothing(exchange: Exchange) -> bool:
-    """Return whether a tunnel may get a request again that a host has begun (13.9).
-
-    Most calls of models change nothing (13.20).
-    """
-    if exchange.request.method in SAFE_METHODS:
-        return True
-    call = exchange.call
-    return call is not None and call.fallback is not None and call.fallback.repeatable
+    outside = exchange.asked is not None and exchange.asked.outside
+    return not outside and exchange.deployed is None
 
 
 def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:

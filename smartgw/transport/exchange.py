@@ -15,14 +15,14 @@ from smartgw.base.client_key import caller_of, identity_key
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.labels import TokenKind
+from smartgw.base.telemetry.model_counts import CallReport
 from smartgw.base.telemetry.traces import Trace
-from smartgw.features.metering.data.call import MeteredCall
 from smartgw.routing.canary import RolloutSide
 from smartgw.routing.clusters.failover import RetryPlan
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
-from smartgw.routing.rules.routed import PluginResponse, Routed
+from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.limit_headers import LimitFields
@@ -356,15 +356,6 @@ class ExchangeHandler(ABC):
     def release(self, exchange: "Exchange", response: PluginResponse) -> None:
         """Send a response that has waited for a plugin."""
 
-    # ---- the router calls ----
-
-    @abstractmethod
-    def reserve(self, exchange: "Exchange") -> bool:
-        """Charge what a call may cost, before a host of this cluster gets it.
-
-        Return False if that takes time or is refused. `Router.go_on` may follow.
-        """
-
     # ---- a pool calls ----
 
     @abstractmethod
@@ -442,6 +433,103 @@ class ExchangeHandler(ABC):
         """End an exchange after an internal error."""
 
 
+CallCost = tuple[
+    str | None,  # id of the caller, None for an address
+    int | None,  # units that were reserved, None where no host of this cluster got the request
+    int | None,  # units that it cost
+    int | None,  # tokens of the prompt, None without a valid usage
+    int | None,  # those of them that the host had cached
+    int | None,  # tokens of the answer
+    int,  # how often the call moved to another model server
+]
+
+
+class Call(ABC):
+    """What the proxy knows about a metered request. A feature's filter attaches it to an exchange.
+
+    The proxy then passes the events of that exchange to the hooks in `proxy/hooks.py`.
+
+    Attributes:
+        is_model: the app serves models, so the call may fall back to other model servers.
+        format_name: the API whose tokens are counted, or empty if the price is fixed.
+        units: the fixed price, or the units that are reserved.
+        paid: another cluster charged the fixed price before the request failed over.
+        attempts: how many hosts may have processed the request.
+        holding: the body is being buffered, and the request is not routed before its end.
+        repeatable: another server may get the call after one has received it.
+        pinned_host: the sticky session token of the only host that may get the call, or None.
+        declined: the response is an error after which the forwarding gateway falls back.
+        replayed_from: if the client gets a saved error response, the ids of the host and of the
+            peer cluster that sent it, one of which is empty.
+        pointer: the JSON pointer of the invalid field in a refused call.
+        report: what usage reports and metrics count. Set when a model call ends.
+    """
+
+    __slots__ = (
+        "attempts",
+        "declined",
+        "format_name",
+        "holding",
+        "is_model",
+        "paid",
+        "pinned_host",
+        "pointer",
+        "repeatable",
+        "replayed_from",
+        "report",
+        "units",
+    )
+
+    def __init__(self, *, is_model: bool, format_name: str, units: int) -> None:
+        self.is_model = is_model
+        self.format_name = format_name
+        self.units = units
+        self.attempts = 0
+        self.paid = self.holding = self.repeatable = self.declined = False
+        self.pinned_host: bytes | None = None
+        self.replayed_from: tuple[str, str] | None = None
+        self.pointer = ""
+        self.report: CallReport | None = None
+
+    @property
+    @abstractmethod
+    def has_body(self) -> bool:
+        """Whether the call keeps its whole request body, even beyond `PENDING_LIMIT`."""
+
+    @abstractmethod
+    def cost(self, caller: str | None) -> CallCost:
+        """Return the cost fields of the access log."""
+
+
+class Attempts:
+    """Where a request has been sent so far, and how that failed.
+
+    Most requests succeed at their first local host, and never allocate this object.
+
+    Attributes:
+        plan: the attempts at several clusters, None while only this cluster is involved.
+        tried: the local hosts that have failed the request. None before the first local failure.
+        failure: the first failure, which is reported if no host is left.
+        polls_left: how often the router still checks the routing table for a moving host.
+        tunnel_failures: how often a tunnel has failed the request.
+        peer_url: the peer's gateway that the request was last sent to, or empty.
+    """
+
+    __slots__ = ("failure", "peer_url", "plan", "polls_left", "tried", "tunnel_failures")
+
+    def __init__(self) -> None:
+        self.plan: RetryPlan | None = None
+        self.tried: set[ConnectionPool] | None = None
+        self.failure: Reason | None = None
+        self.polls_left = 0
+        self.tunnel_failures = 0
+        self.peer_url = ""
+
+    def tried_and(self, pool: ConnectionPool | None) -> set[ConnectionPool]:
+        """Return a new set of the tried hosts and `pool`."""
+        return {one for one in (*(self.tried or ()), pool) if one is not None}
+
+
 _NONE: Final[Sent] = Sent.NONE
 _NO_LINES: Final[list[bytes]] = []
 
@@ -456,21 +544,18 @@ class Exchange:
         view: the clusters that this request is routed by (contract 4.6), None until needed.
         mark: the forward token of the peer's gateway that sent the request, None for a client's.
         forward: why the present attempt goes to a peer, None for a local host.
-        course: the attempts at several clusters, None if only this cluster serves the app.
+        attempts: the state of retries and failover, None before a failure or a forward.
         until: monotonic deadline of the response head (5.1). For a write, each part of the body
             moves it to `patience` seconds later.
         gap: maximum seconds between two parts of the response, 0 for the default.
         began: a part of the response was sent to the client, so there is no retry (5.6).
-        whole: all of the received body is still buffered, in `pending` or `kept`.
+        whole: all of the received body is still buffered in `pending`.
         request_done: the whole request has arrived.
         link: the pool of the chosen host or peer, None before the choice.
-        peer_url: the peer's gateway that the request was last sent to, or empty.
-        pending: body bytes that wait for an upstream connection, at most PENDING_LIMIT.
-        tried: the local hosts that failed before anything was sent, or None.
+        pending: body bytes that wait for an upstream connection or are kept for a retry, at most
+            PENDING_LIMIT.
         next_filter: index of the filter to resume at.
-        looks: how often the router has checked the table again for a moving host.
-        tunnelled: how often a tunnel has failed the request.
-        failure: the first failure, which is reported if no host is left.
+        refusal: a filter's reason to refuse the request, while the rate limit is being charged.
         preflight: the field lines that answer a CORS preflight, None for other requests.
         limits: the rate limit fields of the response (contract 6.2), None before the charge.
         wait: seconds until a refused request would be allowed.
@@ -495,35 +580,32 @@ class Exchange:
     __slots__ = (
         "admitted",
         "asked",
+        "attempts",
         "began",
         "call",
         "charged",
         "client",
         "consumer",
-        "course",
         "credential",
         "detail",
         "downstream",
-        "failure",
         "forward",
         "forwarding",
         "gap",
         "hostname",
-        "kept",
         "limits",
         "link",
-        "looks",
         "mark",
         "next_filter",
         "over",
         "patience",
-        "peer_url",
         "pending",
         "pending_size",
         "preflight",
         "reached",
         "reason",
         "received",
+        "refusal",
         "relay",
         "request",
         "request_done",
@@ -538,8 +620,6 @@ class Exchange:
         "tenant",
         "trace",
         "trailers",
-        "tried",
-        "tunnelled",
         "until",
         "upgrade",
         "upstream",
@@ -556,7 +636,7 @@ class Exchange:
         self.request = request
         self.started = started
         self.client = downstream.client_address.peer
-        self.call: MeteredCall | None = None
+        self.call: Call | None = None
         self.consumer: Consumer | None = None
         self.credential: ValidCredential | None = None
         self.relay: UpgradedConnection | None = None
@@ -564,13 +644,12 @@ class Exchange:
         self.view: ClusterView | None = None
         self.mark: ForwardToken | None = None
         self.forward: TokenKind | None = None
-        self.course: RetryPlan | None = None
+        self.attempts: Attempts | None = None
         self.patience = patience
         self.until = started + patience
         self.gap = 0
         self.began = False
         self.whole = False
-        self.kept: list[bytes] | None = None
         self.trace: Trace | None = None
         self.forwarding = _NO_LINES
         self.hostname = b""
@@ -585,18 +664,14 @@ class Exchange:
         self.pending: list[bytes] | None = None
         self.pending_size = 0
         self.trailers = _NO_LINES
-        self.tried: set[ConnectionPool] | None = None
-        self.failure: Reason | None = None
         self.preflight: list[bytes] | None = None
         self.limits: LimitFields | None = None
         self.wait = 0
         self.charged = 0
         self.detail = ""
         self.reached: CapacityLimit | None = None
-        self.looks = 0
-        self.peer_url = ""
-        self.tunnelled = 0
         self.next_filter = 0
+        self.refusal: Reason | None = None
         self.reason: Reason | None = None
         self.sent = _NONE
         self.status = 0
@@ -613,6 +688,22 @@ class Exchange:
         return "" if self.asked is None else self.asked.app_id
 
     @property
+    def plan(self) -> RetryPlan | None:
+        """The attempts at several clusters, None while only this cluster is involved."""
+        return None if self.attempts is None else self.attempts.plan
+
+    @property
+    def deployed(self) -> DeployedCall | None:
+        """The deployment that serves a call of a model catalog, None for other requests."""
+        return None if self.routed is None else self.routed.deployed
+
+    def track_attempts(self) -> Attempts:
+        """Return `attempts`, and allocate it on first use."""
+        if self.attempts is None:
+            self.attempts = Attempts()
+        return self.attempts
+
+    @property
     def stopped(self) -> bool:
         """Whether it has ended, or its response waits for a plugin. Nothing else continues it."""
         return self.over or (self.routed is not None and self.routed.held is not None)
@@ -623,7 +714,7 @@ class Exchange:
         vhost = self.vhost
         if vhost is None or not vhost.app_id:
             return False
-        if self.status or (self.routed is not None and self.routed.deployed is not None):
+        if self.status or self.deployed is not None:
             return True
         return vhost.policy.terms is not None and vhost.policy.terms.llm is not None
 
@@ -680,11 +771,9 @@ class Exchange:
         """Keep a copy of sent body bytes for a retry, while the whole body is small enough."""
         if self.received > PENDING_LIMIT:
             self.whole = False
-            self.kept = None
-        elif self.kept is None:
-            self.kept = [payload]
+            self.pending = None
         else:
-            self.kept.append(payload)
+            self.hold(payload)
 
 
 def no_request() -> RequestHead:

@@ -12,6 +12,7 @@ from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
 from smartgw.features.apps.terms import read_terms
+from smartgw.features.metering.data.extension import Metering
 from smartgw.proxy.app_rules import ruled
 from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
@@ -65,6 +66,7 @@ class InProcessProxy:
         counters = Counters()
         pools = Pools(self.settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
         self.proxy = Proxy(self.settings, pools, counters, None)
+        Metering(self.proxy, self.settings, random_key=bytes(32))
         self.authenticator = self.proxy.filters.callers
         self.host = RecordingHost()
         pools.handler = self.proxy

@@ -230,12 +230,8 @@ class LocalDataPlane:
         """Explain how a request would be routed (contract 10.4)."""
         now = asyncio.get_running_loop().time()
         client = Http1Downstream(self.listeners.server, b"http", question.client)
-        patience = self.listeners.server.deadlines.response_head
-        made = Explanation(self.proxy, client, self.bounds, patience, question, now)
-        found = made.make()
-        if made.priced is not None:
-            made.say_left(await self.proxy.filters.calls.look(*made.priced))
-        return found
+        seconds = self.listeners.server.deadlines.response_head
+        return await Explanation(self.proxy, question, now).make(client, self.bounds, seconds)
 
     def _set_bounds(self) -> None:
         # All connections share this one object.

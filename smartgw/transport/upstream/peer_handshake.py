@@ -115,7 +115,7 @@ class PeerOpening(Marking):
         now = self._loop.time()
         left = int((exchange.until - now) * 1000)
         self._counter += 1
-        exchange.peer_url = self._url
+        exchange.track_attempts().peer_url = self._url
         sealed = sealer.seal(
             kind,
             exchange.downstream.client_address.caller_scheme(request),

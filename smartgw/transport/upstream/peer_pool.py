@@ -162,7 +162,7 @@ class PeerPool(ExchangePool):
         now = self.pools.loop.time()
         before = self._hostless.pop(asked.app_id, {})
         reported = {url: at for url, at in before.items() if at > now - _AVOID_LARGE_SECONDS}
-        reported[exchange.peer_url] = now
+        reported[exchange.track_attempts().peer_url] = now
         if len(self._hostless) >= _MAX_AVOIDED_APPS:
             del self._hostless[next(iter(self._hostless))]
         self._hostless[asked.app_id] = reported

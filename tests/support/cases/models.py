@@ -15,6 +15,7 @@ from smartgw.base.settings.load import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
 from smartgw.features.apps.terms import read_terms
+from smartgw.features.metering.data.extension import Metering
 from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
@@ -84,6 +85,7 @@ class Catalogues:
         settings, counters = Settings.model_validate(SETTINGS), Counters()
         pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
         self._path = pools.handler = Proxy(settings, pools, counters, None)
+        Metering(self._path, settings, random_key=bytes(32))
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._keys: dict[str, str] = {}
         hosts: dict[str, Any] = {}

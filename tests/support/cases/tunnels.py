@@ -24,13 +24,7 @@ from smartgw.features.metering.data.requested_model import is_form, requested_mo
 from smartgw.features.metering.data.salts import salts_of
 from smartgw.features.tunnels.admission import TunnelTrust, judge
 from smartgw.features.tunnels.anonymous_limit import StrangerLimit
-from smartgw.routing.clusters.tunnel_retries import (
-    Begun,
-    Elsewhere,
-    TunnelEvent,
-    TunnelRetry,
-    after_failure,
-)
+from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
 from smartgw.routing.model_catalogue import Deployment, Standing, candidates
 from smartgw.routing.tunnels import OpeningNonce
 from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
@@ -43,9 +37,11 @@ from tests.support.cases.models import Catalogues
 _NOW = 1_000.0
 _NAMES = FieldNames(lambda _: PASS)
 _READS = ("GET", "HEAD", "OPTIONS")
-_EVENTS = {
-    **{event.name.lower(): event for event in TunnelEvent},
-    **dict.fromkeys(("reset_internal", "reset_cancel"), TunnelEvent.RESET),
+_FAILURES = {
+    **dict.fromkeys(
+        ("no_stream", "unsent", "goaway_lower", "refused_stream"), Failure.TUNNEL_REFUSED
+    ),
+    **dict.fromkeys(("lost", "reset_internal", "reset_cancel"), Failure.TUNNEL_LOST),
 }
 
 
@@ -114,28 +110,28 @@ def retries(folder: Path) -> Iterator[Outcome]:
     for request, event, body, began, left, attempt, others, budget, then, why in rows(
         folder / "retries.tsv"
     ):
+        if event == "goaway_higher":
+            continue  # the host still processes the stream, so there is no failure to decide about
         method, _, model = request.partition(" ")
-        found = after_failure(
-            _EVENTS[event],
-            read=method in _READS or bool(model),
-            replayable=body != "gone",
-            begun={"no": Begun.NOTHING, "1xx": Begun.INTERIM, "yes": Begun.FINAL}[began],
-            attempts=int(attempt),
-            elsewhere=Elsewhere.NOBODY if others == "none" else Elsewhere[others.upper()],
-            budget=budget == "yes",
+        failure = _FAILURES[event]
+        kind = RequestKind.INFERENCE if model else RequestKind.WRITE
+        retried = may_retry(
+            failure,
+            RequestKind.READ if method in _READS else kind,
+            Replay.READY if body != "gone" and began == "no" else Replay.IMPOSSIBLE,
+            tunnel_failures=int(attempt),
         )
-        yield f"{request} {event}: {why}", then, _told(found, method, left)
-
-
-def _told(found: TunnelRetry, method: str, left: str) -> str:
-    """Return what follows as the cases have it."""
-    if found is TunnelRetry.SATURATED:
-        return "503:saturated"
-    if found not in (TunnelRetry.NOT_BEGUN, TunnelRetry.FAILED):
-        return found.name.lower()
-    if method in _READS:
-        return "502"
-    return f"502:{'none' if found is TunnelRetry.NOT_BEGUN else left}"
+        if retried and others != "none" and (budget == "yes" or not RULES[failure].budgeted):
+            found = others
+        elif began == "yes":
+            found = "break"
+        elif event == "no_stream" and others == "none" and began == "no":
+            found = "503:saturated"
+        elif method in _READS:
+            found = "502"
+        else:
+            found = f"502:{'none' if failure is Failure.TUNNEL_REFUSED and began == 'no' else left}"
+        yield f"{request} {event}: {why}", then, found
 
 
 def callers(folder: Path) -> Iterator[Outcome]:

@@ -73,7 +73,7 @@ def report(
     call.settle(status)
     exchange = SimpleNamespace(
         vhost=SimpleNamespace(app_id="chat"),
-        routed=None,
+        deployed=None,
         forward=None,
         mark=None,
         consumer=None,

@@ -104,7 +104,8 @@ async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
         hosts=SomeHosts() if by_route else None,
     )
     if deployment is not None:
-        gateway.proxy.filters.catalogues.receive(exchange, exchange.mark, deployment)
+        assert gateway.proxy.filters.receive_deployment is not None
+        gateway.proxy.filters.receive_deployment(exchange, exchange.mark, deployment)
     gateway.proxy.accept(exchange)
     assert await gateway.outcome(exchange) == outcome
 

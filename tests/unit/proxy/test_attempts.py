@@ -126,7 +126,7 @@ async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reas
     made = Entry()
     exchange = made.write(30.0 - left)
     exchange.sent = Sent.FULL
-    exchange.failure = Reason.UPSTREAM_REFUSED
+    exchange.track_attempts().failure = Reason.UPSTREAM_REFUSED
     head = b"HTTP/1.1 504 No\r\nX-Smartgw-Answer: failed=upstream_timeout; sent=full"
     told = parse_response(head, peer_response_names(), Bounds(), b"POST")
     made.path.reply(exchange, told, b"", True)
@@ -137,11 +137,11 @@ async def test_what_failed_before_an_answer_is_not_why_that_stalled() -> None:
     """5: the first failure is told where there was no answer; else the answer's own."""
     made = Entry()
     exchange = made.write()
-    exchange.failure = Reason.UPSTREAM_RESET
+    exchange.track_attempts().failure = Reason.UPSTREAM_RESET
     router = made.path.router
-    assert router.told(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.UPSTREAM_RESET
+    assert router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.UPSTREAM_RESET
     exchange.status = 200
-    assert router.told(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.PEER_TIMEOUT
+    assert router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT) is Reason.PEER_TIMEOUT
 
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.NO_UPSTREAM])
@@ -177,5 +177,5 @@ async def test_nothing_continues_a_request_whose_error_waits_for_a_plugin() -> N
     limits.store = store
     place = limits._place(exchange.vhost, exchange.client)
     limits._told((exchange, place, 1), 0, (1, 0))
-    made.path.router._look_again(exchange)
+    made.path.router._poll_for_host(exchange)
     assert not exchange.over

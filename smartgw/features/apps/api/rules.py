@@ -33,7 +33,6 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import Records, not_stored, unavailable, updated_at
 from smartgw.control.api.responses import ApiError, BadBody, parameter
 from smartgw.control.api.tenant_admission import TenantExecutor
-from smartgw.features.apps.describe import match_text, target_text, upstream_text
 from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.rule_records import (
     PLATFORM,
@@ -50,6 +49,7 @@ from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.dns.store import ABANDONED
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
+from smartgw.routing.rules.describe import match_text, target_text, upstream_text
 from smartgw.routing.rules.document import OtherApp, Rules, RulesFault, RulesRefused
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable

@@ -165,7 +165,7 @@ class _RulesFile:
 
 
 def _order(table: "RouteTable") -> Iterator[str]:
-    from smartgw.features.apps.describe import match_text, target_text
+    from smartgw.routing.rules.describe import match_text, target_text
 
     rows = [
         (

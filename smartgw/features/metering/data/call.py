@@ -1,8 +1,7 @@
 """The cost of one request, from its head to the end of its answer (contract 14.10 to 14.17)."""
 
-from typing import Final
+from typing import Final, cast
 
-from smartgw.base.telemetry.model_counts import CallReport
 from smartgw.features.metering.data.caller_budgets import CallerBudgets
 from smartgw.features.metering.data.cap_limits import CapKey
 from smartgw.features.metering.data.cap_refusal import HeldRefusal
@@ -15,12 +14,13 @@ from smartgw.features.metering.data.stored_call import StoredCall
 from smartgw.features.metering.data.usage import Settled, UsageReader, settle
 from smartgw.routing.access_policy import AppTerms, LlmTerms, TokenWeights, UnitBudgets
 from smartgw.routing.consumer import Consumer
+from smartgw.transport.exchange import Call, CallCost, Exchange
 
 _NO_WEIGHTS: Final = TokenWeights()
 _NO_BUDGETS: Final = UnitBudgets()
 
 
-class MeteredCall:
+class MeteredCall(Call):
     """What a request to an app costs whose record speaks of that.
 
     Attributes:
@@ -28,9 +28,7 @@ class MeteredCall:
         llm: the settings that apply to the call, which its deployment may override.
         fallback: None unless the app serves models.
         format: None if the price is fixed.
-        units: the price, or what is reserved.
         budget: the capacities that count for this caller.
-        holding: the body is being held, and nothing else happens before its end.
         body: the body of a call of a model, until its answer begins.
         room: the bytes that it has of the room for held bodies.
         plan: what the host gets instead of the client's members.
@@ -39,12 +37,9 @@ class MeteredCall:
         corrections: how often the call was sent again because a host refused that cap.
         cap_key: names the server limits that apply to that cap, None without such a cap.
         refusal: the error response of a host while it is held back, or None.
-        pointer: the JSON pointer of the member that is wrong in a refused call.
         asked: budgets are being charged.
-        paid: another cluster charged the fixed price before the request failed over.
         charged: the budgets that were charged, or None.
         taken: time of the charge, in microseconds of the clock that counts.
-        attempts: how many hosts may have got the request.
         stored: the state of a call of the Responses API, None for other calls.
         usage: reads the answer of a host.
         model_list: filters the host's list of models for a key that may use only some.
@@ -52,12 +47,10 @@ class MeteredCall:
         whole: the answer is complete.
         settled: what it cost in the end.
         model: the `model` field of the body as the client sent it, or empty.
-        report: what usage reports and metrics count. Set when a call of an `llm` app ends.
     """
 
     __slots__ = (
         "asked",
-        "attempts",
         "body",
         "budget",
         "cache_salt",
@@ -66,23 +59,18 @@ class MeteredCall:
         "corrections",
         "fallback",
         "format",
-        "holding",
         "llm",
         "model",
         "model_list",
-        "paid",
         "plan",
-        "pointer",
         "refits",
         "refusal",
         "renamed",
-        "report",
         "room",
         "settled",
         "stored",
         "taken",
         "terms",
-        "units",
         "usage",
         "whole",
     )
@@ -90,15 +78,18 @@ class MeteredCall:
     def __init__(
         self, terms: AppTerms, operation: CallFormat | int, consumer: Consumer | None
     ) -> None:
+        super().__init__(
+            is_model=terms.llm is not None,
+            format_name="" if isinstance(operation, int) else operation.name,
+            units=operation if isinstance(operation, int) else 0,
+        )
         self.terms = terms
         self.llm: LlmTerms | None = terms.llm
         self.fallback = None if terms.llm is None else Fallback()
         self.format = None if isinstance(operation, int) else operation
-        self.units = operation if isinstance(operation, int) else 0
         self.budget = _budget(terms, consumer)
-        self.holding = self.asked = self.whole = False
+        self.asked = self.whole = False
         self.body: HeldBody | None = None
-        self.paid = False
         self.room = 0
         self.plan: CallPlan | None = None
         self.renamed: str | None = None
@@ -106,22 +97,28 @@ class MeteredCall:
         self.corrections = 0
         self.cap_key: CapKey | None = None
         self.refusal: HeldRefusal | None = None
-        self.pointer = ""
         self.charged: CallerBudgets | None = None
         self.taken = 0
-        self.attempts = 0
         self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
         self.model_list: ModelListFilter | None = None
         self.cache_salt = ""
         self.settled: Settled | None = None
         self.model = ""
-        self.report: CallReport | None = None
 
     @property
-    def reserved(self) -> int | None:
-        """The units that were reserved for the request, None if no host here should get it."""
-        return self.units if self.asked else None
+    def has_body(self) -> bool:
+        return self.body is not None
+
+    def cost(self, caller: str | None) -> CallCost:
+        fallbacks = 0 if self.fallback is None else self.fallback.count
+        if self.settled is None:
+            return caller, None, None, None, None, None, fallbacks
+        reserved = self.units if self.asked else None
+        units, tokens = self.settled.units, self.settled.tokens
+        if tokens is None:
+            return caller, reserved, units, None, None, None, fallbacks
+        return caller, reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks
 
     @property
     def most(self) -> int | None:
@@ -172,6 +169,11 @@ class MeteredCall:
             answers=1 if plan is None else plan.answers,
         )
         return self.settled.units - self.units
+
+
+def call_of(exchange: Exchange) -> MeteredCall:
+    """Return the call of an exchange that is known to have one."""
+    return cast("MeteredCall", exchange.call)
 
 
 def _budget(terms: AppTerms, consumer: Consumer | None) -> UnitBudgets:

@@ -73,7 +73,7 @@ def report_call(
     catalog = call.terms.catalogue
     assert llm is not None
     assert exchange.vhost is not None
-    deployed = None if exchange.routed is None else exchange.routed.deployed
+    deployed = exchange.deployed
     if catalog is None:
         name = (llm.model or call.model) if call.format is not None or call.model else ""
         configured = name == llm.model or find_price(llm.prices, name) is not None
@@ -125,7 +125,7 @@ def _counts_here(exchange: Exchange, call: MeteredCall) -> bool:
     status = exchange.status
     fallback = call.fallback
     declined = fallback is not None and (
-        fallback.declined or (fallback.peer_declined and status in fallback.statuses)
+        call.declined or (fallback.peer_declined and status in fallback.statuses)
     )
     rejected_after_forward = exchange.forward is not None and _is_rejected(exchange)
     if 200 <= status < 500 and not declined and not rejected_after_forward:

@@ -1,12 +1,116 @@
-"""Sets up the metering of model calls in a data plane."""
+"""Installs metering and model routing in the proxy of a data plane."""
 
+from dataclasses import asdict
+from functools import partial
+from typing import Final
+
+from smartgw.base.errors import Reason, counted
 from smartgw.base.identity import own_identity
-from smartgw.features.metering.data.response_keys import load_response_keys
-from smartgw.proxy.worker.data_plane import LocalDataPlane
+from smartgw.base.settings.core import Settings
+from smartgw.base.vault import key_files
+from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.filter import CallMeter
+from smartgw.features.metering.data.model_router import ModelRouter
+from smartgw.features.metering.data.models import Catalogues
+from smartgw.features.metering.data.response_ids import ResponseKeys
+from smartgw.features.metering.data.stored_responses import StoredResponses
+from smartgw.proxy.hooks import Filter, Recorder
+from smartgw.proxy.limits.budgets import Charged
+from smartgw.proxy.proxy import Proxy
+from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
+from smartgw.transport.exchange import Exchange
+from smartgw_hosts import keyfile
+
+_PURPOSE: Final = b"smartgw-resp-key"
 
 
 def install(plane: LocalDataPlane) -> None:
-    """Give the filters their signing keys."""
-    filters = plane.proxy.filters
-    filters.catalogues.identity = plane.listeners.identity or own_identity(plane.settings)
-    filters.responses.keys = load_response_keys(plane.settings, plane.process.secret)
+    """Add the `price` filter and its hooks."""
+    plane.extensions.append(Metering(plane.proxy, plane.settings, plane.process.secret))
+
+
+class Metering(Extension):
+    """Adds the `price` filter to a proxy, and explains that filter.
+
+    Args:
+        random_key: signs the ids of stored responses if the gateway has no key file.
+    """
+
+    def __init__(self, proxy: Proxy, settings: Settings, random_key: bytes) -> None:
+        self._meter = proxy.limits.meter
+        self._catalogues = Catalogues(settings, proxy.router)
+        models = ModelRouter(proxy, self._catalogues.cooldowns)
+        responses = StoredResponses(proxy.router, load_response_keys(settings, random_key))
+        self._calls = CallMeter(settings, proxy, self._catalogues, responses, models)
+        proxy.handle_calls(self._calls, models)
+        proxy.filters.receive_deployment = self._catalogues.receive
+        proxy.filters.add(Filter("price", self._calls.begin, explain=self._explain))
+
+    def configure(self, settings: Settings) -> None:
+        self._calls.configure(settings)
+        self._catalogues.configure(settings)
+
+    def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
+        """Record the price, and for a catalog the deployments of its default or first model."""
+        call = self._calls.foresee(exchange)
+        if isinstance(call, Reason):
+            recorder.refuse("price", call, exchange.detail)
+            return False
+        if call is None:
+            return True
+        units = None if call.format is not None else call.units
+        recorder.result["cost"] = {"units": units, "budgets": None}
+        price = "what it uses, by tokens" if units is None else counted(units, "unit")
+        recorder.step("price", f"it costs {price}")
+        recorder.deferred.append(partial(self._explain_budgets, recorder, exchange, call))
+        catalogue = call.terms.catalogue
+        if catalogue is None:
+            return True
+        model = catalogue.default or next(iter(catalogue.models), "")
+        reason = self._catalogues.choose(exchange, catalogue, model)
+        if reason is not None:
+            recorder.refuse("model", reason)
+        elif (first := exchange.deployed) is not None:
+            order = dict.fromkeys(one.deployment_id for one in (first, *first.others))
+            recorder.step("model", f"{model}, for example: {', then '.join(order)}")
+        return reason is None
+
+    async def _explain_budgets(
+        self, recorder: Recorder, exchange: Exchange, call: MeteredCall
+    ) -> None:
+        """Record what is left of the caller's budgets, by charging them zero units."""
+        result = recorder.result
+        if result["outcome"] == "forwarded":
+            recorder.step("budget", "the cluster that serves it charges it")
+            return
+        budgets = self._calls.budgets(exchange, call).charge(0)
+        charged = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
+        reason: Reason | None = Reason.COUNTERS_UNAVAILABLE
+        if isinstance(charged, Charged):
+            reason, units = None, result["cost"]["units"] or 1
+            result["cost"]["budgets"] = []
+            for budget, left in zip(budgets, charged.left, strict=True):
+                name = budget.key[0]
+                result["cost"]["budgets"].append({"name": name, **asdict(left)})
+                recorder.step("budget", f"{name}: {left.remaining:,} of {left.limit:,} are left")
+                if left.remaining < units:
+                    too_small = left.limit < units
+                    reason = Reason.OVER_BUDGET if too_small else reason or Reason.RATE_LIMITED
+        if reason is not None and result["outcome"] == "served":
+            result["attempts"] = []
+            recorder.refuse("budget", reason)
+
+
+def load_response_keys(settings: Settings, random_key: bytes) -> ResponseKeys:
+    """Return the keys that sign the ids of stored responses (contract 13.24).
+
+    They are derived from the encryption keys, which outlast a rotation of the cluster's key.
+    A gateway without any key file uses `random_key`, so its ids are valid until it restarts.
+
+    Raises:
+        keyfile.KeyFileError: a key file cannot be read.
+    """
+    identities = [keyfile.load(path) for path in key_files(settings)]
+    if not identities and (own := own_identity(settings)) is not None:
+        identities = [own]
+    return ResponseKeys([one.secret(_PURPOSE) for one in identities] or [random_key])

@@ -84,7 +84,6 @@ class Fallback:
     """The fallback state of one call of a model.
 
     Attributes:
-        repeatable: another server may get the call after one has received it.
         statuses: the statuses after which another server is tried.
         count: how often the call has moved to another host, deployment or cluster.
         left: the deployments that the call has moved away from.
@@ -92,22 +91,17 @@ class Fallback:
         failure: why the first deployment that had hosts could not be reached, or None.
         saved: the last error response of a model server, or None.
         reading: `saved` while its body is still arriving, else None.
-        replayed: `saved` is the response that the client gets.
         reset: the error to report if a server dropped the call and no other server gets it.
         reset_locally: that server was behind a host of this cluster.
-        declined: the response is an error after which the forwarding gateway falls back.
-        peer_declined: the last error response was such a response from a peer.
+        peer_declined: the last error response came from a peer that expects a fallback.
     """
 
     __slots__ = (
         "count",
-        "declined",
         "failure",
         "left",
         "peer_declined",
         "reading",
-        "repeatable",
-        "replayed",
         "reset",
         "reset_locally",
         "revisits",
@@ -116,7 +110,6 @@ class Fallback:
     )
 
     def __init__(self) -> None:
-        self.repeatable = False
         self.statuses = DECLINED
         self.count = 0
         self.left: list[DeployedCall] = []
@@ -124,10 +117,8 @@ class Fallback:
         self.failure: Reason | None = None
         self.saved: SavedResponse | None = None
         self.reading: SavedResponse | None = None
-        self.replayed = False
         self.reset: Reason | None = None
         self.reset_locally = False
-        self.declined = False
         self.peer_declined = False
 
     def follows(self, reason: Reason) -> bool:

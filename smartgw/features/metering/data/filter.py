@@ -6,9 +6,8 @@ hosts it took.
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.base.capacity import CapacityLimit
@@ -17,14 +16,17 @@ from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, counted, quoted_names
 from smartgw.base.fair_share import holder_of
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.base.settings.core import Settings
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.cache_salt import remove_client_salts, takes_salt, with_salt
-from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.call import MeteredCall, call_of
 from smartgw.features.metering.data.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.features.metering.data.caller_budgets import CallerBudgets
 from smartgw.features.metering.data.cap_limits import CapKey, CapLimits, fit_limits
 from smartgw.features.metering.data.cap_refusal import (
+    MAX_BYTES,
     SHOULD_RETRY,
+    STATUSES,
     HeldRefusal,
     corrected,
     reported_limits,
@@ -37,10 +39,12 @@ from smartgw.features.metering.data.model_list import (
     is_model_list,
     retrieved_model,
 )
+from smartgw.features.metering.data.model_router import ModelRouter
 from smartgw.features.metering.data.models import Catalogues, content_type
 from smartgw.features.metering.data.operations import (
     find_operation,
     find_rewritten,
+    forwarded_operation,
     model_in,
     paths_of,
     takes_model,
@@ -55,26 +59,23 @@ from smartgw.features.metering.data.requested_model import is_form, requested_mo
 from smartgw.features.metering.data.stored_responses import (
     StoredResponses,
     deployment_of,
-    home_of,
     stored_call_of,
 )
 from smartgw.features.metering.data.usage import UsageReader
-from smartgw.proxy.forwarded_charges import PAID, forwarded_operation
-from smartgw.proxy.limits.budgets import Charged
-from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.forwarded_charges import PAID
+from smartgw.proxy.hooks import CallHandler
 from smartgw.proxy.limits.shared_counters import BROKEN
 from smartgw.proxy.plugins.body import too_large
+from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of
 from smartgw.routing.access_policy import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights
+from smartgw.routing.clusters.retries import Failure
 from smartgw.routing.consumer import may_ask
 from smartgw.routing.model_catalogue import Catalogue
 from smartgw.transport.body_memory import BodyRoom
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction, Sent
+from smartgw.transport.exchange import Exchange, FilterAction, Sent
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
-
-if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
 
 _MOST_KNOWN: Final = 16_384
 """Callers whose budgets are kept, to be spared work."""
@@ -89,39 +90,39 @@ _MAX_REFITS: Final = 3
 """Further charges of one call, while concurrent calls keep taking what is left."""
 
 
-class CallMeter:
+class CallMeter(CallHandler):
     """Handles the calls of a process."""
 
     def __init__(
         self,
-        settings: "Settings",
-        handler: ExchangeHandler,
-        meter: Meter,
+        settings: Settings,
+        proxy: Proxy,
         catalogues: Catalogues,
         responses: StoredResponses,
-        go_on: Callable[[Exchange], None],
+        models: ModelRouter,
     ) -> None:
-        """`go_on` continues a request that has waited to be charged."""
-        self._handler = handler
-        self._meter = meter
+        self._proxy = proxy
+        self._meter = proxy.limits.meter
         self._catalogues = catalogues
         self._responses = responses
-        self._go_on = go_on
+        self._models = models
         self._room = BodyRoom(settings.limits.held_bytes)
         self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
         self._room.limit = settings.limits.held_bytes
 
     # ---- a request comes ----
 
     def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Find out what a request costs. Returns as a filter does: a held body takes time."""
+        """The `price` filter: attach a call if the app or its caller may have budgets (14.10)."""
         assert exchange.vhost is not None
         terms = exchange.vhost.policy.terms
+        if terms is None and exchange.consumer is None:
+            return None
         if terms is not None and terms.catalogue is not None:
             answer = self._catalogues.answer(exchange, terms.catalogue)
             if answer is not None:
@@ -185,17 +186,6 @@ class CallMeter:
             return _forbidden_model(exchange, named)
         return MeteredCall(terms, operation, consumer)
 
-    async def look(self, exchange: Exchange, call: MeteredCall) -> list[dict[str, object]] | None:
-        """Return what is left of the budgets of a call, None if nobody can say that."""
-        budgets = self._budgets(exchange, call).charge(0)
-        told = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
-        if not isinstance(told, Charged):
-            return None
-        return [
-            {"name": budget.key[0], **asdict(left)}
-            for budget, left in zip(budgets, told.left, strict=True)
-        ]
-
     def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
         """Begin to hold the body of a call."""
         media_type = content_type(exchange.request)
@@ -218,27 +208,27 @@ class CallMeter:
         exchange.downstream.resume_reading()
         return FilterAction.WAIT
 
-    def body(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> bool:
-        """Take a part of a body. Return whether it is held, or the request was refused."""
+    def request_body(self, exchange: Exchange, payload: bytes) -> bool:
+        call = call_of(exchange)
         most, routed = call.terms.max_body, exchange.routed
         if call.holding and routed is not None and routed.most is not None:
             most = routed.most if most is None else min(most, routed.most)
         if most is not None and exchange.received > most:
-            self._handler.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(most))
+            self._proxy.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(most))
             return True
         if call.holding:
             reason = self._take(exchange, call, payload)
             if reason is not None:
-                self._handler.give_up(exchange, reason, exchange.detail)
+                self._proxy.give_up(exchange, reason, exchange.detail)
         return call.holding
 
-    def body_end(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Continue a request whose whole body is held now, once all of it is read."""
+    def request_end(self, exchange: Exchange) -> None:
+        call = call_of(exchange)
         if call.body is None or not call.body.is_read:
             return
         reason = self._finish(exchange, call)
         if not exchange.stopped:
-            self._handler.run(exchange, self._handler.resume, reason)
+            self._proxy.run(exchange, self._proxy.resume, reason)
 
     def _take(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
         """Hold a part of a body. A large body is read in steps, with other requests between."""
@@ -257,7 +247,7 @@ class CallMeter:
         return self._take_room(exchange, call, body)
 
     def _read_soon(self, exchange: Exchange, call: MeteredCall) -> None:
-        asyncio.get_running_loop().call_soon(self._handler.run, exchange, self._read_on, call)
+        asyncio.get_running_loop().call_soon(self._proxy.run, exchange, self._read_on, call)
 
     def _read_on(self, exchange: Exchange, call: MeteredCall) -> None:
         """Do the next step of reading a large body."""
@@ -266,11 +256,11 @@ class CallMeter:
             return
         reason = self._read(exchange, call, body)
         if reason is not None:
-            self._handler.give_up(exchange, reason, exchange.detail)
+            self._proxy.give_up(exchange, reason, exchange.detail)
         elif not body.is_read:
             self._read_soon(exchange, call)
         elif exchange.request_done:
-            self.body_end(exchange, call)
+            self.request_end(exchange)
         else:
             exchange.downstream.resume_reading()
 
@@ -311,8 +301,8 @@ class CallMeter:
             is_limited = consumer is not None and consumer.is_limited
             if catalogue is not None or is_limited or call.format is None:
                 default = llm.model if catalogue is None else catalogue.default
-                if (home := home_of(exchange)) is not None and home.model:
-                    default = home.model
+                if call.stored is not None and call.stored.home is not None:
+                    default = call.stored.home.model or default
                 asked = requested_model(body, body.content_type, default)
                 if catalogue is None:
                     asked = llm.model or asked
@@ -333,7 +323,8 @@ class CallMeter:
 
     def _choose(self, exchange: Exchange, catalogue: Catalogue, model: str) -> Reason | None:
         """Choose the deployment of a call. For a stored response, only its home will do."""
-        home = home_of(exchange)
+        stored = call_of(exchange).stored
+        home = None if stored is None else stored.home
         if home is None or exchange.mark is not None:
             return self._catalogues.choose(exchange, catalogue, model)
         found = deployment_of(catalogue, model, home)
@@ -349,7 +340,7 @@ class CallMeter:
             call.cap_key = _cap_key(exchange, call, llm) if planned.asks_cap else None
             call.plan = self._fit_server(call, planned, llm)
             call.units = call.plan.reserved
-            deployed = None if exchange.routed is None else exchange.routed.deployed
+            deployed = exchange.deployed
             if deployed is not None and takes_salt(call.format):
                 call.cache_salt = deployed.cache_salt
         elif body.size:
@@ -401,13 +392,13 @@ class CallMeter:
 
     # ---- before the first host ----
 
-    def reserve(self, exchange: Exchange, call: MeteredCall) -> bool:
-        """Charge a call before a host gets it. Return False if it waits, or was refused."""
+    def reserve(self, exchange: Exchange) -> bool:
+        call = call_of(exchange)
         if call.fallback is not None and call.fallback.left:
             try:
                 self._plan_again(exchange, call)
             except BadCall as error:
-                self._handler.give_up(exchange, _bad(exchange, error), str(error))
+                self._proxy.give_up(exchange, _bad(exchange, error), str(error))
                 return False
         if call.asked or call.paid:
             return True
@@ -420,9 +411,9 @@ class CallMeter:
                     f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
                     f" or lower the output limit ({call.plan.cap:,} tokens)"
                 )
-            self._handler.give_up(exchange, Reason.OVER_BUDGET, text)
+            self._proxy.give_up(exchange, Reason.OVER_BUDGET, text)
             return False
-        known = self._budgets(exchange, call)
+        known = self.budgets(exchange, call)
         if not known.budgets:
             return True
         call.charged = known
@@ -432,11 +423,11 @@ class CallMeter:
         told = self._meter.begin(budgets.charge(call.units), self._told, exchange)
         return told is not None and self._judge(exchange, call, told[0], told[1])
 
-    def _budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
+    def budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
         """Return the budgets of a caller. They are those of the app that it has asked for."""
         consumer, vhost = exchange.consumer, exchange.vhost
         assert vhost is not None
-        deployed = None if exchange.routed is None else exchange.routed.deployed
+        deployed = exchange.deployed
         model = "" if deployed is None else deployed.model
         caller = exchange.client if consumer is None else consumer.line
         key = exchange.tenant, vhost.app_id, model, caller
@@ -457,14 +448,13 @@ class CallMeter:
 
     def _told(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
         """Continue a call whose charge took time."""
-        call = exchange.call
-        assert call is not None
+        call = call_of(exchange)
         assert call.charged is not None
         if exchange.stopped:
             if not wait:
                 self._meter.settle(call.charged.budgets, -call.units, self._meter.now)
         elif self._judge(exchange, call, wait, results):
-            self._handler.run(exchange, self._go_on)
+            self._proxy.run(exchange, self._proxy.router.dispatch, None)
 
     def _judge(
         self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
@@ -472,7 +462,7 @@ class CallMeter:
         """Return whether the call may go on, by the numbers of its charge. If not, refuse it."""
         assert call.charged is not None
         if wait == BROKEN:
-            self._handler.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
+            self._proxy.give_up(exchange, Reason.COUNTERS_UNAVAILABLE)
             return False
         if exchange.limits is not None:
             exchange.limits.budgets = call.charged.policies
@@ -489,12 +479,69 @@ class CallMeter:
             f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "
             f"retry in {exchange.wait} s"
         )
-        self._handler.give_up(exchange, Reason.RATE_LIMITED)
+        self._proxy.give_up(exchange, Reason.RATE_LIMITED)
         return False
+
+    def for_host(
+        self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
+    ) -> tuple[RequestHead, list[bytes] | None]:
+        call = call_of(exchange)
+        call.attempts += 1
+        stored = call.stored
+        if call.body is None and stored is None:
+            return request, pending
+        lines = list(request.lines)
+        if call.plan is not None or stored is not None:
+            # The gateway has to read the usage and the ids in the response.
+            lines = [line for line in lines if _name(line) != b"accept-encoding"]
+            lines.append(b"Accept-Encoding: identity")
+        target = request.target if stored is None else stored.upstream_target(request.target)
+        head = request.again(request.method, target, request.authority, lines)
+        if call.body is not None and call.body.size:
+            # Read as a URL-encoded form or as UTF-7, a JSON string could contain any field.
+            lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
+            lines.append(b"Content-Type: " + call.body.type_as_read)
+            pending = _body_for_host(call, call.body, request.target)
+            if call.cache_salt:
+                pending, salt_line = with_salt(pending, call.cache_salt)
+                lines.append(salt_line)
+            size = sum(map(len, pending))
+            head.lines = [_sized(line, size) for line in lines]
+            if head.length != CHUNKED:
+                head.length = size
+        return head, pending
 
     # ---- the host's answer ----
 
-    def correct_cap(self, call: MeteredCall, refusal: HeldRefusal) -> bool:
+    def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        call = call_of(exchange)
+        if _may_refuse_cap(exchange, call, head):
+            call.refusal = HeldRefusal(head)
+            self._hold_refusal(exchange, call.refusal, payload, done=done)
+        elif self._models.is_answer(exchange, head, payload, done):
+            self._proxy.deliver(exchange, head, payload, done)
+
+    def _hold_refusal(
+        self, exchange: Exchange, refusal: HeldRefusal, payload: bytes, *, done: bool
+    ) -> None:
+        """Collect an error response. If the gateway's cap caused it, correct the call (14.14)."""
+        refusal.body += payload
+        fits = len(refusal.body) <= MAX_BYTES
+        if fits and not done:
+            return
+        call = call_of(exchange)
+        call.refusal = None
+        if fits and self._correct_cap(exchange, call, refusal):
+            assert exchange.link is not None
+            self._proxy.router.resend(exchange, exchange.link)
+            return
+        if done and refusal.head.length < 0:
+            refusal.head.length = len(refusal.body)
+            refusal.head.lines.append(b"Content-Length: %d" % len(refusal.body))
+        if self._models.is_answer(exchange, refusal.head, refusal.body, done):
+            self._proxy.deliver(exchange, refusal.head, refusal.body, done)
+
+    def _correct_cap(self, exchange: Exchange, call: MeteredCall, refusal: HeldRefusal) -> bool:
         """Learn from a complete error response. Return whether to send the call again (14.14)."""
         assert call.plan is not None
         assert call.cap_key is not None
@@ -502,15 +549,14 @@ class CallMeter:
         if planned is None:
             return False
         assert planned.cap is not None
-        fingerprint = _fingerprint(call)
         self._cap_limits.learn(
             call.cap_key,
             reported_limits(refusal.body),
-            fingerprint=fingerprint,
+            fingerprint=_fingerprint(call),
             cap=planned.cap,
             now=time.monotonic(),
         )
-        if fingerprint is not None:
+        if not self._proxy.router.may_retry(exchange, Failure.CAP_REFUSED):
             # Only the client may repeat a write. Its next attempt gets the corrected cap.
             if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
                 refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)
@@ -520,18 +566,15 @@ class CallMeter:
         call.attempts -= 1
         return True
 
-    def sanitize(self, exchange: Exchange, call: MeteredCall, head: ResponseHead) -> None:
+    def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
         """Remove what a model's host says about its account. A peer has done that already."""
-        if call.terms.llm is not None and exchange.forward is None:
+        if call_of(exchange).is_model and exchange.forward is None:
             remove_provider_account(exchange, head)
 
-    def answer(
-        self, exchange: Exchange, call: MeteredCall, head: ResponseHead, payload: bytes, done: bool
+    def response_start(
+        self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
     ) -> bytes:
-        """Handle the head and the first bytes of an answer. No other host gets the call after that.
-
-        Return the bytes that the client gets. `done`: these are the whole body.
-        """
+        call = call_of(exchange)
         self._release(exchange, call)
         made = call.plan
         if exchange.forward is None and call.format is not None:
@@ -563,8 +606,28 @@ class CallMeter:
                 head.lines = [_sized(line, head.length) for line in head.lines]
         return payload
 
-    def settle(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Give back what a call did not use, or charge what it used more."""
+    def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
+        call = call_of(exchange)
+        if call.refusal is not None:
+            self._hold_refusal(exchange, call.refusal, payload, done=False)
+        elif call.fallback is not None and call.fallback.reading is not None:
+            call.fallback.reading.feed(payload)
+        else:
+            return call.passing(payload)
+        return b""
+
+    def response_end(self, exchange: Exchange) -> bytes | None:
+        call = call_of(exchange)
+        if call.refusal is not None:
+            self._hold_refusal(exchange, call.refusal, b"", done=True)
+        elif call.fallback is not None and call.fallback.reading is not None:
+            self._models.fall_back(exchange)
+        else:
+            return call.ended()
+        return None
+
+    def settle(self, exchange: Exchange) -> None:
+        call = call_of(exchange)
         self._release(exchange, call)
         reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
         if exchange.forward is not None and reached_peer:
@@ -586,34 +649,11 @@ class CallMeter:
             self._room.give_back(holder_of(exchange.client), call.room, exchange.tenant)
 
 
-def for_host(
-    call: MeteredCall, request: RequestHead, pending: list[bytes] | None
-) -> tuple[RequestHead, list[bytes] | None]:
-    """Return the head and the body of a call as its host gets them (14.14)."""
-    call.attempts += 1
-    stored = call.stored
-    if call.body is None and stored is None:
-        return request, pending
-    lines = list(request.lines)
-    if call.plan is not None or stored is not None:
-        # The gateway has to read the usage and the ids in the response.
-        lines = [line for line in lines if _name(line) != b"accept-encoding"]
-        lines.append(b"Accept-Encoding: identity")
-    target = request.target if stored is None else stored.upstream_target(request.target)
-    head = request.again(request.method, target, request.authority, lines)
-    if call.body is not None and call.body.size:
-        # Read as a URL-encoded form or as UTF-7, a JSON string could contain any other field.
-        lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
-        lines.append(b"Content-Type: " + call.body.type_as_read)
-        pending = _body_for_host(call, call.body, request.target)
-        if call.cache_salt:
-            pending, salt_line = with_salt(pending, call.cache_salt)
-            lines.append(salt_line)
-        size = sum(map(len, pending))
-        head.lines = [_sized(line, size) for line in lines]
-        if head.length != CHUNKED:
-            head.length = size
-    return head, pending
+def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
+    """Return whether a local host may be refusing the output cap that the gateway added."""
+    if call.plan is None or not call.plan.asks_cap or head.status not in STATUSES:
+        return False
+    return exchange.forward is None and not exchange.began and call.body is not None
 
 
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
@@ -629,7 +669,7 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
 
 def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> CapKey:
     assert exchange.vhost is not None
-    deployed = None if exchange.routed is None else exchange.routed.deployed
+    deployed = exchange.deployed
     return CapKey(
         tenant=exchange.tenant,
         app_id=exchange.vhost.app_id,
@@ -642,9 +682,8 @@ def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> CapKey:
 
 def _fingerprint(call: MeteredCall) -> int | None:
     """Return a value that recognizes a client's retry, or None if the gateway may retry itself."""
-    assert call.fallback is not None
     assert call.body is not None
-    if call.fallback.repeatable:
+    if call.repeatable:
         return None
     return hash((call.body.size, "" if call.stored is None else call.stored.client_id))
 
@@ -688,7 +727,7 @@ def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
     request = exchange.request
     assert fallback is not None
     if request.method == b"POST":
-        fallback.repeatable = is_repeatable(call.format, request.target, call.body)
+        call.repeatable = is_repeatable(call.format, request.target, call.body)
     if catalogue is not None and model in catalogue.fallback_on:
         fallback.statuses = DECLINED.union(catalogue.fallback_on[model])
 
@@ -699,8 +738,8 @@ def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
     if fallback is None or exchange.mark is None or call.terms.catalogue is None:
         return False
     if exchange.reason is None:
-        return fallback.declined
-    return fallback.repeatable and exchange.status >= 500 and fallback.follows(exchange.reason)
+        return call.declined
+    return call.repeatable and exchange.status >= 500 and fallback.follows(exchange.reason)
 
 
 def _name(line: bytes) -> bytes:
@@ -714,8 +753,7 @@ def _sized(line: bytes, size: int) -> bytes:
 
 def _bad(exchange: Exchange, error: BadCall) -> Reason:
     """Leave what is wrong in a call for its error."""
-    assert exchange.call is not None
-    exchange.call.pointer = error.pointer
+    call_of(exchange).pointer = error.pointer
     exchange.detail = str(error)
     return Reason.BAD_CALL
 

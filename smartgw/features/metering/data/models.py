@@ -1,20 +1,22 @@
 """Finds the deployment that serves a call of a catalogue (contract 13.16 to 13.19)."""
 
 import json
+import os
 import random
-import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from smartgw.base.errors import MAX_NAMED, Reason, quoted_names
+from smartgw.base.identity import own_identity
+from smartgw.base.settings.core import Settings
 from smartgw.features.metering.data.cooldowns import CooldownKey, Cooldowns
 from smartgw.features.metering.data.salts import salts_of
+from smartgw.proxy.router import Router
 from smartgw.routing.access_policy import LLM_GAP, LlmTerms
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, may_ask
 from smartgw.routing.model_catalogue import (
     Candidate,
@@ -26,45 +28,32 @@ from smartgw.routing.model_catalogue import (
 )
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
-from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange, FilterAction
-from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.guard import DEPLOYMENT_FIELD
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
 from smartgw_hosts.protocol.ids import check_id
 
-if TYPE_CHECKING:
-    from smartgw.base.settings.load import Settings
-
 _MODELS: Final = b"/v1/models"
 _JSON: Final = (b"Content-Type: application/json",)
-
-
-class Routes(Protocol):
-    """What the router knows: see there."""
-
-    snapshot: Snapshot
-    view: ClusterView
-    pools: Pools
-    cooldowns: Cooldowns
 
 
 class Catalogues:
     """Chooses deployments for the calls of this process.
 
     Attributes:
-        identity: the cluster's, by which it makes the salts.
+        cooldowns: the model servers that calls avoid for now.
     """
 
-    def __init__(self, settings: "Settings", router: Routes) -> None:
+    def __init__(self, settings: Settings, router: Router) -> None:
         self._router = router
-        self.identity: Identity | None = None
-        # Without the cluster's, salts differ between processes, but still keep tenants apart.
-        self._process_identity = Identity.from_seed(secrets.token_bytes(SEED_BYTES))
+        self.cooldowns = Cooldowns()
+        # Without the cluster's key, salts differ between processes, but still keep tenants apart.
+        self._identity = own_identity(settings) or Identity.from_seed(os.urandom(SEED_BYTES))
         self.configure(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
         names = settings.proxy.cache_salt_field, settings.proxy.media_salt_field
         self._salt_names = tuple(name.encode() for name in names)
@@ -128,7 +117,7 @@ class Catalogues:
             return Reason.NO_UPSTREAM
         assert exchange.vhost is not None
         app_id = exchange.vhost.app_id
-        salts = salts_of(self.identity or self._process_identity, app_id)
+        salts = salts_of(self._identity, app_id)
         routed = exchange.routed = exchange.routed or Routed(None, ())
         routed.deployed = self._deployed(app_id, model, deployment, salts)
         return None
@@ -137,9 +126,8 @@ class Catalogues:
         self, catalogue_id: str, model: str, caller: str, order: Sequence[Candidate]
     ) -> list[DeployedCall]:
         """Return the attempts for these candidates, with servers that are cooling down last."""
-        router = self._router
-        salts = salts_of(self.identity or self._process_identity, catalogue_id)
-        now = router.pools.loop.time()
+        salts = salts_of(self._identity, catalogue_id)
+        now = self._router.pools.loop.time()
         ready: list[DeployedCall] = []
         last_resort: list[DeployedCall] = []
 
@@ -155,7 +143,7 @@ class Catalogues:
             key = CooldownKey(
                 catalogue_id, model, deployment.deployment_id, candidate.remote, caller
             )
-            cooling = router.cooldowns.active(key, now)
+            cooling = self.cooldowns.active(key, now)
             others = self._servers(candidate) - cooling if cooling else frozenset()
             if others or not cooling:
                 ready.append(attempt(candidate, skipped=cooling))
@@ -175,8 +163,7 @@ class Catalogues:
 
         That name comes from the deployment, else from its app, else from the catalog.
         """
-        assert exchange.routed is not None
-        deployed = exchange.routed.deployed
+        deployed = exchange.deployed
         assert deployed is not None
         app = self._router.snapshot.app(deployed.app_id)
         named = None if app is None or app.policy.terms is None else app.policy.terms.llm

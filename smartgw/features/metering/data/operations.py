@@ -9,6 +9,7 @@ from smartgw.features.metering.data import layouts
 from smartgw.features.metering.data.layouts import Layout
 from smartgw.proxy.auth.scopes import is_odd
 from smartgw.routing.access_policy import AppProtocol, AppTerms
+from smartgw.routing.rules.routed import Routed
 
 
 class EventStyle(Enum):
@@ -123,6 +124,8 @@ LLM_PATHS: Final = (
         )
     )
 )
+_MAX_DIGITS: Final = 10
+"""Digits of the highest price."""
 _MODELS: Final = [b"", b"v2", b"models"]
 V2_PATHS: Final = "GET /v2 and all below; POST /v2/models/{model}[/versions/{version}]/infer"
 
@@ -145,6 +148,15 @@ def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat 
         return 1
     name = b"%b %b" % (method, path)
     return next((units for priced, units in terms.llm.paths if priced.encode() == name), None)
+
+
+def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
+    """Return the format or the price that the sender of a forward gives, or None."""
+    if routed is None or not routed.operation:
+        return None
+    if routed.operation.isdigit() and len(routed.operation) <= _MAX_DIGITS:
+        return int(routed.operation)
+    return FORMATS.get(b"/v1/" + routed.operation)
 
 
 def find_rewritten(

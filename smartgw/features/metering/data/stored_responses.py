@@ -5,15 +5,13 @@ host, and that cluster verifies the owner. A gateway that only forwards the call
 """
 
 import re
-import secrets
 from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.features.metering.data.body_reader import BadCall
-from smartgw.features.metering.data.call import MeteredCall
+from smartgw.features.metering.data.call import MeteredCall, call_of
 from smartgw.features.metering.data.held_body import MISSING, HeldBody
 from smartgw.features.metering.data.id_rewriter import IdRewriter
-from smartgw.features.metering.data.models import Routes
 from smartgw.features.metering.data.operations import EventStyle
 from smartgw.features.metering.data.response_ids import (
     NO_CLUSTER,
@@ -23,8 +21,8 @@ from smartgw.features.metering.data.response_ids import (
     tag_of,
 )
 from smartgw.features.metering.data.stored_call import StoredCall
+from smartgw.proxy.router import Router
 from smartgw.proxy.sticky import token_of
-from smartgw.routing.clusters.attempt_reasons import NO_HOST
 from smartgw.routing.model_catalogue import Catalogue, Deployment
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
@@ -49,7 +47,6 @@ _UNKNOWN_KEY: Final = (
     "the id was signed with a key that this gateway does not have; all gateways of a cluster "
     "need the same vault.key_file or identity.seed_file"
 )
-_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {Reason.PEER_UNREACHABLE, Reason.OWNER_UNCLEAR}
 
 
 def stored_call_of(call: MeteredCall, method: bytes, target: bytes) -> StoredCall | None:
@@ -64,22 +61,6 @@ def stored_call_of(call: MeteredCall, method: bytes, target: bytes) -> StoredCal
         # An operation from `llm.paths`, such as /v1/responses/compact, has the id in its body.
         return StoredCall()
     return StoredCall(in_path=True, client_id=found[1].decode("latin-1"))
-
-
-def home_of(exchange: Exchange) -> Home | None:
-    """Return the only host that may get a request, or None if the request is not pinned."""
-    call = exchange.call
-    return None if call is None or call.stored is None else call.stored.home
-
-
-def reason_for_client(exchange: Exchange, reason: Reason) -> Reason:
-    """Return the reason to report, which says so if the home of a response cannot be reached.
-
-    A forwarding gateway gets the original reason, because it may try another of our gateways.
-    """
-    if exchange.mark is None and reason in _UNREACHABLE and home_of(exchange) is not None:
-        return Reason.RESPONSE_UNAVAILABLE
-    return reason
 
 
 def deployment_of(catalogue: Catalogue, model: str, home: Home) -> Deployment | Reason:
@@ -109,15 +90,11 @@ def deployment_of(catalogue: Catalogue, model: str, home: Home) -> Deployment | 
 
 
 class StoredResponses:
-    """Verifies the ids in calls, and signs the ids in responses.
+    """Verifies the ids in calls, and signs the ids in responses."""
 
-    Attributes:
-        keys: the signing keys. The data plane replaces the default with the gateway's keys.
-    """
-
-    def __init__(self, router: Routes) -> None:
+    def __init__(self, router: Router, keys: ResponseKeys) -> None:
         self._router = router
-        self.keys = ResponseKeys([secrets.token_bytes(32)])
+        self._keys = keys
 
     def resolve(
         self, exchange: Exchange, stored: StoredCall, body: HeldBody | None
@@ -144,14 +121,15 @@ class StoredResponses:
         if not is_local and exchange.mark is None:
             stored.peer = next((name for name in view.peers if tag_of(name) == home.cluster), None)
         if stored.peer is None:
-            if not self.keys.verify(_owner_of(exchange), parsed):
-                if is_local and not self.keys.knows(parsed.key_id):
+            if not self._keys.verify(_owner_of(exchange), parsed):
+                if is_local and not self._keys.knows(parsed.key_id):
                     exchange.detail = _UNKNOWN_KEY
                 return Reason.RESPONSE_NOT_FOUND
             if not is_local:
                 return Reason.RESPONSE_UNAVAILABLE
             stored.upstream_id = parsed.upstream_id
         stored.home = home
+        call_of(exchange).pinned_host = home.host
         return None
 
     def sign(
@@ -167,7 +145,7 @@ class StoredResponses:
         def replace(upstream_id: str) -> str:
             if upstream_id == stored.upstream_id:
                 return stored.client_id
-            return self.keys.sign(owner, home, upstream_id)
+            return self._keys.sign(owner, home, upstream_id)
 
         media_type = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
         streamed = media_type.strip().lower() == b"text/event-stream"
@@ -180,7 +158,7 @@ class StoredResponses:
         asked = exchange.asked
         assert asked is not None
         host = cast("HostPool", exchange.link)
-        deployed = None if exchange.routed is None else exchange.routed.deployed
+        deployed = exchange.deployed
         return Home(
             cluster=NO_CLUSTER if asked.outside else tag_of(self._router.view.own_id),
             app=tag_of(asked.app_id),

@@ -1,0 +1,154 @@
+"""The interfaces through which a feature takes part in the request path.
+
+A feature adds a `Filter` to the filter table. If that filter attaches a `Call` to an exchange, the
+proxy passes the later events of that exchange to the `CallHandler` and the `ModelRouting`. Other
+requests never reach these hooks.
+
+This module is compiled, so implementations must be listed in `base/build/native.py` too.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from smartgw.base.errors import ANSWERS, Reason
+from smartgw.routing.snapshot import HostEntry, VirtualHost
+from smartgw.transport.exchange import ConnectionPool, Exchange, FilterAction
+from smartgw_hosts.http.heads import RequestHead, ResponseHead
+
+
+class Recorder:
+    """Collects the explanation of a hypothetical request (contract 10.4).
+
+    Attributes:
+        result: the explanation, as JSON values.
+        deferred: lookups that complete the result after the request has been routed.
+    """
+
+    def __init__(self) -> None:
+        self.result: dict[str, Any] = {
+            "outcome": "refused",
+            "status": None,
+            "reason": None,
+            "detail": "",
+            "hostname": None,
+            "app_id": None,
+            "policy": None,
+            "route": None,
+            "sticky": None,
+            "limit": None,
+            "cost": None,
+            "cors": None,
+            "attempts": [],
+            "steps": [],
+        }
+        self.deferred: list[Callable[[], Awaitable[None]]] = []
+
+    def step(self, name: str, text: str) -> None:
+        """Record one step of the request."""
+        self.result["steps"].append({"step": name, "result": text})
+
+    def refuse(self, name: str, reason: Reason, detail: str = "") -> None:
+        """Record the step at which the request is refused."""
+        answer = ANSWERS[reason]
+        self.step(name, detail or answer.text)
+        self.result.update(
+            outcome="refused",
+            status=answer.status,
+            reason=reason.value,
+            detail=detail or answer.text,
+        )
+
+
+class Filter(NamedTuple):
+    """An entry of the filter table.
+
+    Attributes:
+        run: returns None to continue, a `Reason` to refuse the request, or a `FilterAction`.
+        explain: records what `run` would do, without charging or counting anything, and returns
+            whether the request continues.
+    """
+
+    name: str
+    run: Callable[[Exchange], Reason | FilterAction | None]
+    explain: Callable[[Recorder, Exchange], bool] | None = None
+
+
+class CallHandler(ABC):
+    """Receives the events of each exchange that has a `Call`, in the order of these methods."""
+
+    @abstractmethod
+    def request_body(self, exchange: Exchange, payload: bytes) -> bool:
+        """Inspect a part of the request body. Return True if the proxy must not send it."""
+
+    @abstractmethod
+    def request_end(self, exchange: Exchange) -> None:
+        """Continue a call that has been `holding` its body."""
+
+    @abstractmethod
+    def reserve(self, exchange: Exchange) -> bool:
+        """Charge the call before a host of this cluster gets it.
+
+        Returns:
+            False if the call was refused, or if `Router.dispatch` will be called later.
+        """
+
+    @abstractmethod
+    def for_host(
+        self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
+    ) -> tuple[RequestHead, list[bytes] | None]:
+        """Return the request head and the buffered body as a local host gets them."""
+
+    @abstractmethod
+    def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        """Retry the call, or pass its final response to `Proxy.deliver`."""
+
+    @abstractmethod
+    def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Remove the response headers that neither plugins nor the client may see."""
+
+    @abstractmethod
+    def response_start(
+        self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
+    ) -> bytes:
+        """Adjust the head that the client gets, and return the first bytes of its body."""
+
+    @abstractmethod
+    def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
+        """Read more of the response body, and return the bytes that the client gets now."""
+
+    @abstractmethod
+    def response_end(self, exchange: Exchange) -> bytes | None:
+        """Return the last bytes for the client, or None if the response was held back."""
+
+    @abstractmethod
+    def settle(self, exchange: Exchange) -> None:
+        """Charge the final cost, and release the resources of the call."""
+
+
+class ModelRouting(ABC):
+    """Moves a call between model servers. The router uses it only if `Call.is_model` is set."""
+
+    @abstractmethod
+    def route_pinned(self, exchange: Exchange, asked: VirtualHost) -> None:
+        """Route a call that has a `pinned_host`. `asked` is its present upstream."""
+
+    @abstractmethod
+    def candidates(self, exchange: Exchange) -> list[HostEntry] | None:
+        """Return the local hosts that may get the call, or None if no host has to be avoided."""
+
+    @abstractmethod
+    def unreachable(self, exchange: Exchange, pool: ConnectionPool | None) -> None:
+        """Record that the model server behind a host or a peer accepts no connections."""
+
+    @abstractmethod
+    def interrupted(self, exchange: Exchange) -> bool:
+        """Discard a held error response after a failure. Return whether the call has moved."""
+
+    @abstractmethod
+    def dropped(self, exchange: Exchange, reason: Reason, *, peer_replied: bool) -> bool:
+        """Handle a server that got the call but did not respond. Return whether the call moved."""
+
+    @abstractmethod
+    def exhausted(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+        """Continue or end a call for which its upstream has no host or cluster left."""

@@ -1,0 +1,150 @@
+"""Decides whether a request may be sent again, and classifies failures (contract 5, 13.9, 13.27).
+
+`RULES` is the only place that allows a second delivery of a request. A write is sent again only
+after a failure which proves that no app has processed it.
+"""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from smartgw.base.errors import Reason
+from smartgw.routing.clusters.failover import Outcome
+
+MAX_TUNNEL_FAILURES: Final = 4
+"""A request is not retried after tunnels have failed it this many times."""
+
+
+class RequestKind(Enum):
+    """What a second delivery of a request would do."""
+
+    READ = auto()
+    """GET, HEAD or OPTIONS, which change nothing."""
+    INFERENCE = auto()
+    """A model call that neither stores nor reads state on its server."""
+    WRITE = auto()
+
+
+class Replay(Enum):
+    """Whether the gateway is able to send a request again."""
+
+    IMPOSSIBLE = auto()
+    """The body is no longer buffered, or the client has received a part of a response."""
+    UPLOADING = auto()
+    """The body so far is buffered and was sent, but the client has not finished it."""
+    READY = auto()
+
+
+class Failure(Enum):
+    """How an attempt failed."""
+
+    UNPROCESSED = auto()
+    """A host refused the stream, a sidecar could not reach its app, or a gateway had no host."""
+    NOT_SERVED = auto()
+    """The upstream or cluster has no host that takes the request, or does not own the app."""
+    TUNNEL_REFUSED = auto()
+    """A tunnel ended or refused the stream before the host began to process the request."""
+    TUNNEL_LOST = auto()
+    """A tunnel broke, or reset the stream, after the request was sent."""
+    SILENT = auto()
+    """The host or peer got the request, and no longer responds to anything."""
+    CLUSTER_FAILED = auto()
+    """A cluster may have processed the request, but has no usable response."""
+    MODEL_FAILED = auto()
+    """A model server declined the call, or dropped it."""
+    CAP_REFUSED = auto()
+    """A model server refused the output cap that the gateway added."""
+
+
+class RetryRule(NamedTuple):
+    """The conditions for a retry after one kind of failure.
+
+    Attributes:
+        kinds: the requests that may be sent again.
+        budgeted: the retry counts against the app's retry budget (5.2).
+        while_uploading: the retry may start before the client has finished the body.
+        tunnel: the limit `MAX_TUNNEL_FAILURES` applies.
+    """
+
+    kinds: tuple[RequestKind, ...]
+    budgeted: bool = False
+    while_uploading: bool = False
+    tunnel: bool = False
+
+
+_ALL: Final = (RequestKind.READ, RequestKind.INFERENCE, RequestKind.WRITE)
+RULES: Final = {
+    Failure.UNPROCESSED: RetryRule(_ALL, while_uploading=True),
+    Failure.NOT_SERVED: RetryRule(_ALL),
+    Failure.TUNNEL_REFUSED: RetryRule(_ALL, tunnel=True),
+    Failure.TUNNEL_LOST: RetryRule(
+        (RequestKind.READ, RequestKind.INFERENCE), budgeted=True, tunnel=True
+    ),
+    Failure.SILENT: RetryRule((RequestKind.READ,), budgeted=True),
+    # `RetryPlan.next` charges the budget when it has found another cluster.
+    Failure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),
+    Failure.MODEL_FAILED: RetryRule((RequestKind.INFERENCE,), budgeted=True),
+    Failure.CAP_REFUSED: RetryRule((RequestKind.INFERENCE,)),
+}
+
+
+def may_retry(failure: Failure, kind: RequestKind, replay: Replay, tunnel_failures: int) -> bool:
+    """Return whether a request may be sent again, provided that a destination and budget are left.
+
+    Args:
+        tunnel_failures: how often tunnels have failed the request, including this failure.
+    """
+    rule = RULES[failure]
+    if kind not in rule.kinds or (rule.tunnel and tunnel_failures >= MAX_TUNNEL_FAILURES):
+        return False
+    return replay is Replay.READY or (replay is Replay.UPLOADING and rule.while_uploading)
+
+
+OUTCOMES: Final = {
+    Reason.NO_UPSTREAM: Outcome.NOTHING,
+    Reason.NOT_READY: Outcome.NOTHING,
+    Reason.SATURATED: Outcome.NOTHING,
+    Reason.OVERLOADED: Outcome.REFUSED,
+    Reason.UPSTREAM_REFUSED: Outcome.REFUSED,
+    Reason.UPSTREAM_UNPROVEN: Outcome.REFUSED,
+    Reason.FORWARD_REFUSED: Outcome.REFUSED,
+    Reason.UPSTREAM_RESET: Outcome.BROKEN,
+    Reason.UPSTREAM_MALFORMED: Outcome.BROKEN,
+    Reason.CONNECT_TIMEOUT: Outcome.REFUSED,
+    Reason.UPSTREAM_TIMEOUT: Outcome.TIMED_OUT,
+    Reason.PEER_TIMEOUT: Outcome.TIMED_OUT,
+    Reason.UPSTREAM_SILENT: Outcome.SILENT,
+    Reason.PEER_SILENT: Outcome.SILENT,
+    Reason.OWNER_UNCLEAR: Outcome.MISPLACED,
+    Reason.APP_SUSPENDED: Outcome.SUSPENDED,
+    Reason.APP_RETIRED: Outcome.SUSPENDED,
+    Reason.INTERNAL_ERROR: Outcome.BROKEN,
+}
+"""The outcome of an attempt by reason. Other reasons are caused by the client."""
+OF_A_PEER: Final = {
+    Reason.UPSTREAM_REFUSED: Reason.PEER_UNREACHABLE,
+    Reason.UPSTREAM_UNPROVEN: Reason.PEER_UNREACHABLE,
+    Reason.UPSTREAM_RESET: Reason.PEER_RESET,
+    Reason.UPSTREAM_MALFORMED: Reason.PEER_MALFORMED,
+    Reason.CONNECT_TIMEOUT: Reason.PEER_TIMEOUT,
+    Reason.UPSTREAM_TIMEOUT: Reason.PEER_TIMEOUT,
+    Reason.UPSTREAM_SILENT: Reason.PEER_SILENT,
+}
+"""The reasons to report if the failure happened at a peer and not at a local host."""
+OURS: Final = frozenset((Reason.OVERLOADED, Reason.NO_UPSTREAM, Reason.SATURATED))
+"""Reasons on this side of a connection to a peer, unless the peer reports them."""
+NOBODY: Final = frozenset(
+    (
+        Reason.NO_UPSTREAM,
+        Reason.SATURATED,
+        Reason.CONNECT_TIMEOUT,
+        Reason.UPSTREAM_REFUSED,
+        Reason.UPSTREAM_UNPROVEN,
+    )
+)
+"""Reasons of a peer's gateway that mean that no host there takes the request."""
+NO_HOST: Final = NOBODY | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
+"""Reasons of a peer's gateway that mean that no host there got the request. So a retry is cheap."""
+UNREACHABLE: Final = frozenset(
+    (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNPROVEN, Reason.CONNECT_TIMEOUT)
+)
+"""Reasons for which no connection to a host or to its model server could be opened."""
