@@ -6,6 +6,7 @@ hop-by-hop fields (RFC 9110 7.6.1).
 
 import asyncio
 import time
+from enum import Enum, auto
 from typing import Final, Protocol, cast
 
 from smartgw_hosts.guard import FLAG, Accept, NotOwner
@@ -45,7 +46,6 @@ from smartgw_hosts.sidecar.upstream import (
     NAMES,
     AppConnection,
     AppPool,
-    Body,
     body_of,
     passing_trailers,
 )
@@ -67,6 +67,39 @@ TUNNEL_TIMEOUT: Final = 660.0
 FLUSH_TIMEOUT: Final = 20.0
 """Seconds that a last answer may take to be read."""
 NEVER: Final = float("inf")
+
+
+class Reading(Enum):
+    """What the sidecar does with the next bytes from the gateway."""
+
+    HEAD = auto()
+    """Parse a request head."""
+    HEAD_AFTER_EMPTY_LINE = auto()
+    """The same, after the one empty line that may precede a request (RFC 9112 2.2)."""
+    BODY = auto()
+    """Pass the request body to the app."""
+    CHALLENGE = auto()
+    """Collect the body of a challenge, which the sidecar answers itself."""
+    DISCARD = auto()
+    """Skip the rest of a request body, because the response has been sent."""
+    DONE = auto()
+    """Buffer them, because the request is complete but its response is not."""
+    LINGER = auto()
+    """Drop them until the gateway closes the connection."""
+
+
+class Writing(Enum):
+    """The progress of the response to the latest request."""
+
+    PENDING = auto()
+    """No part of a final response has been written."""
+    STREAMING = auto()
+    DONE = auto()
+    CLOSED = auto()
+    """The connection is closing, so nothing more is processed."""
+
+
+_IN_BODY: Final = (Reading.BODY, Reading.CHALLENGE, Reading.DISCARD)
 
 
 class Registry(Protocol):
@@ -124,31 +157,33 @@ class HttpConnection(SidecarConnection):
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
-        self._begun = False
-        self._at = 0  # how much of it has been read
-        self._empty_line = False  # one came before the next request
-        self._later = False  # there is more to read, in the loop's next turn
-        self._request: RequestHead | None = None  # the one being served
+        self._reading = Reading.HEAD
+        self._writing = Writing.PENDING
+        self._begun = False  # the registry has accepted the connection's first request
+        self._at = 0  # the offset of the unprocessed input
+        self._scheduled: asyncio.Handle | None = None  # continues in the next loop iteration
+        self._request: RequestHead | None = None  # None between requests
         self._raw_head = b""
-        self._body: Body | None = None  # of that request, until it has been read
-        self._asked: bytearray | None = None  # the body of a challenge so far
-        self._discard = False  # nobody wants the rest of that body
-        self._unsure = False  # nobody knows whether this write is ours
+        self._body = body_of(0)
+        self._challenge = bytearray()
+        self._verdict = Accept.SURE  # of the write guard
         self._app: AppConnection | None = None
         self._connecting: asyncio.Task[AppConnection] | None = None
-        self._answering = False  # bytes of a final answer have been written
-        self._answered = False  # all of them
-        self._framing = 0  # how the answer's body goes out
+        self._framing = 0  # of the response body
         self._last = False  # no request is read after this one
+        # Flow control, which is independent of the two states.
         self._app_full = False
         self._client_full = False
-        self._lingering = False
-        self._closed = False
+
+    @property
+    def _active(self) -> bool:
+        """Whether the connection still processes requests."""
+        return self._reading is not Reading.LINGER and self._writing is not Writing.CLOSED
 
     # --- the connection
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._closed = True
+        self._writing = Writing.CLOSED
         self._took(len(self._input))
         self._drop_app()
         self._registry.lost(self)
@@ -158,20 +193,20 @@ class HttpConnection(SidecarConnection):
 
         The transport closes after all data is written. A relay continues.
         """
-        self._closed = True
+        self._writing = Writing.CLOSED
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
         self._drop_app()
 
     def expire(self) -> None:
         """Handle the timeout."""
-        if self._request is None and self._input and not self._lingering:
+        if self._request is None and self._input:
             self._refuse(408, "the request head did not come in time")
         else:
             super().expire()
 
     @property
     def idle(self) -> bool:
-        return self._request is None and super().idle and not self._lingering
+        return self._request is None and super().idle and self._reading is not Reading.LINGER
 
     def pause_writing(self) -> None:
         self._client_full = True
@@ -189,28 +224,29 @@ class HttpConnection(SidecarConnection):
     # --- what the gateway sends
 
     def data_received(self, data: bytes) -> None:
-        if self._lingering:
+        if self._reading is Reading.LINGER:
             return
         if self._request is None and not self._input:
             self.deadline = time.monotonic() + HEAD_TIMEOUT
-        elif self._answered:
+        elif self._writing is Writing.DONE:
             self.deadline = time.monotonic() + LINGER
         held, self._at = self._input[self._at :], 0
         self._input = held + data
         if self._request is None and len(self._input) <= BOUNDS.head and only_lengthens(held, data):
             return
         self._wait()
-        if not self._later:
+        if self._scheduled is None:
             self._advance()
 
     def _wait(self) -> None:
         """Set the deadline for the present request, which depends on the side that has to act."""
-        if self._request is None or self._asked is not None or self._answered or self._closed:
+        responding = self._writing in (Writing.PENDING, Writing.STREAMING)
+        if not responding or self._reading not in (Reading.BODY, Reading.DONE):
             return
         now = time.monotonic()
         if self._client_full:
             self.deadline = now + ANSWER_TIMEOUT
-        elif self._body is not None and not self._body.done and not self._app_full:
+        elif not self._body.done and not self._app_full:
             self.deadline = now + BODY_TIMEOUT
         else:
             self.deadline = NEVER  # the app's turn: the gateway's going ends ours
@@ -221,28 +257,27 @@ class HttpConnection(SidecarConnection):
         Each event loop iteration processes one request, and a limited part of its body.
         """
         try:
-            while self._input and not self._closed and not self._lingering:
+            while self._input and self._active:
                 if self._request is None:
                     if self._client_full or not self._read_head():
                         break
-                elif self._body is None or not self._read_body():
+                elif self._reading not in _IN_BODY or not self._read_body():
                     break
         except MessageRefused as refused:
             self._refuse(refused.status, refused.reason)
         if self.transport.is_closing():
             return
-        if self._app_full or (len(self._input) - self._at > BOUNDS.head and not self._lingering):
+        if self._app_full or len(self._input) - self._at > BOUNDS.head:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
 
     def _advance_soon(self) -> None:
-        if not self._later:
-            self._later = True
-            asyncio.get_running_loop().call_soon(self._advance_on)
+        if self._scheduled is None:
+            self._scheduled = asyncio.get_running_loop().call_soon(self._advance_on)
 
     def _advance_on(self) -> None:
-        self._later = False
+        self._scheduled = None
         self._advance()
 
     def _took(self, end: int) -> None:
@@ -255,9 +290,9 @@ class HttpConnection(SidecarConnection):
     def _read_head(self) -> bool:
         """Parse the next request head. Return whether there is more to do in this iteration."""
         while self._input.startswith(b"\r\n", self._at):
-            if self._empty_line:  # RFC 9112 2.2: one is forgiven
+            if self._reading is Reading.HEAD_AFTER_EMPTY_LINE:
                 raise MessageRefused(400, "more than one empty line before a request")
-            self._empty_line = True
+            self._reading = Reading.HEAD_AFTER_EMPTY_LINE
             self._took(self._at + 2)
         end = self._input.find(b"\r\n\r\n", self._at)
         if end < 0 or end - self._at > BOUNDS.head:
@@ -265,7 +300,6 @@ class HttpConnection(SidecarConnection):
             return False
         raw = self._input[self._at : end]
         self._took(end + 4)
-        self._empty_line = False
         request = parse_request(raw, NAMES, BOUNDS)
         if request.method == b"CONNECT":
             raise MessageRefused(405, "an app is no proxy")
@@ -278,10 +312,10 @@ class HttpConnection(SidecarConnection):
         self._request = request
         self._raw_head = raw
         self._body = body_of(request.length)
-        self._discard = self._answering = self._answered = False
+        self._reading = Reading.CHALLENGE if challenged else Reading.BODY
+        self._writing = Writing.PENDING
         self._last = self._registry.stopping or not request.keep_alive or request.version == HTTP_10
         if challenged:
-            self._asked = bytearray()
             self._body_progress()
             return self._request is not None
         judged: Accept | NotOwner = Accept.SURE
@@ -290,7 +324,7 @@ class HttpConnection(SidecarConnection):
         if isinstance(judged, NotOwner):
             self._answer_here(421, judged.body, b": ".join(judged.field))
             return False
-        self._unsure = judged is Accept.UNSURE
+        self._verdict = judged
         self._wait()
         pool = self._registry.pool.serving(request)
         kept = pool.take()
@@ -308,29 +342,28 @@ class HttpConnection(SidecarConnection):
         return self._begun
 
     def _read_body(self) -> bool:
-        assert self._body is not None
-        if self._app is None and self._asked is None and not self._discard:
+        if self._app is None and self._reading is Reading.BODY:
             return False  # the connection to the app is on its way
         payload, end = self._body.feed_some(self._input, self._at)
         self._took(end)
         if self._input and not self._body.done:
             self._advance_soon()
-        if self._asked is not None:
-            self._asked += payload[: challenge.BODY_BYTES + 1 - len(self._asked)]
+        if self._reading is Reading.CHALLENGE:
+            self._challenge += payload[: challenge.BODY_BYTES + 1 - len(self._challenge)]
         elif self._app is not None:
             self._app.send_body(payload)
         self._body_progress()
-        return self._request is not None and not self._later
+        return self._request is not None and self._scheduled is None
 
     def _body_progress(self) -> None:
         """Finish the request if its body has ended."""
         assert self._request is not None
-        assert self._body is not None
-        if self._asked is not None and (self._body.done or len(self._asked) > challenge.BODY_BYTES):
-            asked, self._asked = bytes(self._asked), None
+        complete = self._body.done or len(self._challenge) > challenge.BODY_BYTES
+        if self._reading is Reading.CHALLENGE and complete:
             status, answer = answer_challenge(
-                self._registry.responder, self._raw_head, self._request, asked
+                self._registry.responder, self._raw_head, self._request, bytes(self._challenge)
             )
+            self._challenge.clear()
             if not self._begins(proven=status == 200):
                 self._last = True
             self._answer_here(status, answer)
@@ -339,8 +372,8 @@ class HttpConnection(SidecarConnection):
             return
         if self._app is not None:
             self._app.send_end(self._body.trailers)
-        self._body = None
-        if self._answered:
+        self._reading = Reading.DONE
+        if self._writing is Writing.DONE:
             self._next()
         else:
             self._wait()
@@ -353,7 +386,7 @@ class HttpConnection(SidecarConnection):
         app.ask(self, self._request, request_to_app(self._raw_head, self._request))
         if self._client_full:
             app.hold(True)
-        if self._body is not None and self._body.done:
+        if self._reading is Reading.BODY and self._body.done:
             self._body_progress()
 
     def _connected(self, task: "asyncio.Task[AppConnection]") -> None:
@@ -361,7 +394,7 @@ class HttpConnection(SidecarConnection):
         if task.cancelled():
             return
         fault = task.exception()
-        if self._closed:
+        if not self._active:
             if fault is None:
                 task.result().release(clean=False)
             return
@@ -398,15 +431,16 @@ class HttpConnection(SidecarConnection):
                 if response.status == 100:
                     self._request.expect = False
             return
-        if self._request.expect and self._body is not None and not self._body.done:
+        if self._request.expect and not self._body.done:
             # The body may come or not (RFC 9110 10.1.1): nothing behind it could be trusted.
             self._last = True
         self._last = self._last or self._registry.stopping
         self._framing = response.length
         if response.length == UNTIL_CLOSE and self._request.version > HTTP_10:
             self._framing = CHUNKED  # so that this connection outlives the app's
-        self._answering = True
-        head = _response_head(raw, response, self._request, last=self._last, flagged=self._unsure)
+        self._writing = Writing.STREAMING
+        unsure = self._verdict is Accept.UNSURE
+        head = _response_head(raw, response, self._request, last=self._last, flagged=unsure)
         self.transport.write(head)
 
     def on_body(self, payload: bytes) -> None:
@@ -424,7 +458,7 @@ class HttpConnection(SidecarConnection):
         assert self._request is not None
         assert self._app is not None
         app, self._app = self._app, None
-        if self._body is not None:
+        if self._reading is not Reading.DONE:
             app.transport.abort()
             self.on_fault("app_malformed", "the app switched protocols before the request was over")
             return
@@ -442,11 +476,12 @@ class HttpConnection(SidecarConnection):
     def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None:
         """Handle a missing, incomplete or malformed response of the app."""
         self._drop_app()
-        if self._answered:
-            self._discard = True
-        elif self._answering:
+        if self._writing is Writing.DONE:
+            if self._reading is Reading.BODY:
+                self._reading = Reading.DISCARD
+        elif self._writing is Writing.STREAMING:
             # Cut for the client too; in HTTP/1.0 only a reset tells it from a whole one.
-            self._closed = True
+            self._writing = Writing.CLOSED
             if self._request is None or self._request.version == HTTP_10:
                 reset(self.transport)
             else:
@@ -459,7 +494,7 @@ class HttpConnection(SidecarConnection):
 
     def _answer_here(self, status: int, body: bytes, *lines: bytes) -> None:
         assert self._request is not None
-        if self._request.expect and self._body is not None and not self._body.done:
+        if self._request.expect and not self._body.done:
             self._last = True
         if self._last:
             lines = (*lines, b"Connection: close")
@@ -469,15 +504,14 @@ class HttpConnection(SidecarConnection):
 
     def _over(self) -> None:
         """Finish the response. The rest of the request must still be read."""
-        self._answered = True
-        if self._body is None or self._body.done:
-            self._body = None
+        self._writing = Writing.DONE
+        if self._body.done:
             self._next()
             return
         self.deadline = time.monotonic() + LINGER
         if self._app is None or not self._app.reusable:
             self._drop_app()
-            self._discard = True
+            self._reading = Reading.DISCARD
         if self._last:
             self._linger()
         else:
@@ -486,6 +520,7 @@ class HttpConnection(SidecarConnection):
     def _next(self) -> None:
         self._drop_app(clean=True)
         self._request = None
+        self._reading = Reading.HEAD
         if self._last:
             self._linger()
             return
@@ -495,10 +530,10 @@ class HttpConnection(SidecarConnection):
     def _refuse(self, status: int, reason: str) -> None:
         """Refuse a request with ambiguous framing, and stop parsing."""
         self._drop_app()
-        if self._answering and not self._answered:
+        if self._writing is Writing.STREAMING:
             self.transport.abort()
             return
-        if not self._answered or self._request is None:
+        if self._writing is not Writing.DONE or self._request is None:
             body = error_body(status, "request_refused", reason)
             self.transport.write(local_reply(status, body, b"Connection: close"))
         self._linger()
@@ -510,9 +545,9 @@ class HttpConnection(SidecarConnection):
         (RFC 9112 9.6).
         """
         self._drop_app()
-        self._lingering = True
+        self._reading = Reading.LINGER
         self._took(len(self._input))
-        self._request = self._body = None
+        self._request = None
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
         self.transport.write_eof()
         self.transport.resume_reading()
