@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.metering.data.cache_salt import with_salt
+from smartgw.features.metering.data.salts import with_salt
 from smartgw_certs.local import new_authority
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.protocol.addresses import parse_address

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from smartgw.features.metering.data.cap_limits import (
+from smartgw.features.metering.data.cap_refusal import (
     LIFETIME_SECONDS,
     MAX_ENTRIES,
     CapKey,
     CapLimits,
     KnownLimits,
+    ReportedLimits,
     fit_limits,
 )
-from smartgw.features.metering.data.cap_refusal import ReportedLimits
 from smartgw.features.metering.data.plan import CallPlan
 from smartgw.routing.access_policy import TokenWeights
 

@@ -3,8 +3,7 @@
 from typing import Final, cast
 
 from smartgw.features.metering.data.caller_budgets import CallerBudgets
-from smartgw.features.metering.data.cap_limits import CapKey
-from smartgw.features.metering.data.cap_refusal import HeldRefusal
+from smartgw.features.metering.data.cap_refusal import CapKey, HeldRefusal
 from smartgw.features.metering.data.fallback import Fallback
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.model_list import ModelListFilter

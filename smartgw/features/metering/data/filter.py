@@ -18,17 +18,18 @@ from smartgw.base.fair_share import holder_of
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.settings.core import Settings
 from smartgw.features.metering.data.body_reader import BadCall
-from smartgw.features.metering.data.cache_salt import remove_client_salts, takes_salt, with_salt
 from smartgw.features.metering.data.call import MeteredCall, call_of
 from smartgw.features.metering.data.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.features.metering.data.caller_budgets import CallerBudgets
-from smartgw.features.metering.data.cap_limits import CapKey, CapLimits, fit_limits
 from smartgw.features.metering.data.cap_refusal import (
     MAX_BYTES,
     SHOULD_RETRY,
     STATUSES,
+    CapKey,
+    CapLimits,
     HeldRefusal,
     corrected,
+    fit_limits,
     reported_limits,
 )
 from smartgw.features.metering.data.fallback import DECLINED, is_repeatable
@@ -56,6 +57,7 @@ from smartgw.features.metering.data.provider_headers import (
     request_uncompressed,
 )
 from smartgw.features.metering.data.requested_model import is_form, requested_model, with_model
+from smartgw.features.metering.data.salts import remove_client_salts, takes_salt, with_salt
 from smartgw.features.metering.data.stored_responses import (
     StoredResponses,
     deployment_of,
