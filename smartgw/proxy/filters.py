@@ -44,6 +44,7 @@ from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
     from smartgw.base.settings.load import Settings
+    from smartgw.proxy.auth.token_cache import IssuerSource
     from smartgw.proxy.tracer import Tracer
 
 _MAX_HOSTNAMES = 4_096
@@ -69,12 +70,18 @@ class Filters:
         side_of: chooses the old or the new rules for a request, None without a rollout.
     """
 
-    def __init__(self, settings: "Settings", handler: ExchangeHandler, router: Router) -> None:
+    def __init__(
+        self,
+        settings: "Settings",
+        handler: ExchangeHandler,
+        router: Router,
+        issuers: "IssuerSource | None",
+    ) -> None:
         self._handler = handler
         self._router = router
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
-        self.callers = Authenticator(handler, lambda: router.snapshot)
+        self.callers = Authenticator(handler, lambda: router.snapshot, issuers)
         self.plugins = PluginRunner(handler, router.pools.dialler, lambda: self.limits.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()

@@ -49,6 +49,8 @@ from smartgw_hosts.http.writer import FlushQueue
 if TYPE_CHECKING:
     from smartgw.base.settings.load import Settings
     from smartgw.proxy.access_log import AccessLog
+    from smartgw.proxy.auth.token_cache import IssuerSource
+    from smartgw.transport.upstream.peer_pool import PeerLinks
     from smartgw.transport.upstream.pool import Pools
 
 _OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
@@ -69,16 +71,31 @@ class Proxy(ExchangeHandler):
     """
 
     def __init__(
-        self, settings: "Settings", pools: "Pools", counters: Counters, log: "AccessLog | None"
+        self,
+        settings: "Settings",
+        pools: "Pools",
+        counters: Counters,
+        log: "AccessLog | None",
+        *,
+        peers: "PeerLinks | None" = None,
+        issuers: "IssuerSource | None" = None,
+        on_stale_clusters: Callable[[], None] | None = None,
     ) -> None:
+        """Create the proxy, and make it the handler of the events of `pools`.
+
+        Args:
+            peers: The connections to the gateways of other clusters.
+            issuers: Knows the keys of the issuers of tokens.
+            on_stale_clusters: Called when a host knows a newer list of clusters (contract 4.8).
+        """
         self.counters = counters
         self.flush_queue = FlushQueue(pools.loop)
         self.shedding = False
         self.upgraded = {}
         self._traced = settings.traces.url is not None
         self.cluster = settings.cluster
-        self.router = Router(self, pools, settings.cluster)
-        self.filters = Filters(settings, self, self.router)
+        self.router = Router(self, pools, settings.cluster, peers, on_stale_clusters)
+        self.filters = Filters(settings, self, self.router, issuers)
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
         self._credentials = self.filters.callers.watch
@@ -88,6 +105,7 @@ class Proxy(ExchangeHandler):
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
+        pools.handler = self
         self._read(settings)
 
     def handle_calls(self, calls: CallHandler, models: ModelRouting) -> None:

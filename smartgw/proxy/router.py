@@ -106,7 +106,14 @@ class Router:
     calls: CallHandler
     models: ModelRouting
 
-    def __init__(self, handler: ExchangeHandler, pools: Pools, cluster: str) -> None:
+    def __init__(
+        self,
+        handler: ExchangeHandler,
+        pools: Pools,
+        cluster: str,
+        peers: PeerLinks | None,
+        ask_for_clusters: Callable[[], None] | None,
+    ) -> None:
         """`handler` sends the gateway's own errors. `cluster` is the cluster of this gateway."""
         self._handler = handler
         self.pools = pools
@@ -115,10 +122,10 @@ class Router:
         self._counters = handler.counters
         self.snapshot = Snapshot()
         self.view = ClusterView(Mode.NONE, cluster)
-        self.peers: PeerLinks | None = None
+        self.peers = peers
         self.own_vhost: VirtualHost | None = None
         self.base_domains: tuple[bytes, ...] = ()
-        self.ask_for_clusters: Callable[[], None] = lambda: None
+        self.ask_for_clusters = ask_for_clusters
         self.failover = Failover()
         self.callers = sticky.Callers()
 
@@ -711,7 +718,8 @@ class Router:
         if plan is None:
             self._handler.give_up(exchange, Reason.OWNER_UNCLEAR)
             return
-        self.ask_for_clusters()
+        if self.ask_for_clusters is not None:
+            self.ask_for_clusters()
         self._poll_for_owner(exchange, _POLLS)
 
     def _poll_for_owner(self, exchange: Exchange, polls_left: int) -> None:

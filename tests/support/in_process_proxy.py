@@ -69,7 +69,6 @@ class InProcessProxy:
         Metering(self.proxy, self.settings, random_key=bytes(32))
         self.authenticator = self.proxy.filters.callers
         self.host = RecordingHost()
-        pools.handler = self.proxy
         pools.link = lambda host: self.host  # type: ignore[method-assign,assignment,return-value]
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._table = RoutingTable(self.settings.base_domains, ())

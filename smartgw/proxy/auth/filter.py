@@ -76,7 +76,12 @@ class Authenticator:
         watch: ends open requests when their credential is no longer valid.
     """
 
-    def __init__(self, handler: ExchangeHandler, snapshot: Callable[[], Snapshot]) -> None:
+    def __init__(
+        self,
+        handler: ExchangeHandler,
+        snapshot: Callable[[], Snapshot],
+        source: "IssuerSource | None" = None,
+    ) -> None:
         self._handler = handler
         self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
         self._then: Then = self._go_on
@@ -88,7 +93,7 @@ class Authenticator:
         self._cookies: frozenset[bytes] = frozenset()
         self._auth: AuthConfig | None = None
         self._issued = IssuedTokens(())
-        self.source: IssuerSource | None = None
+        self.source = source
         self.stale = False
 
     def configure(self, auth: "AuthConfig") -> None:

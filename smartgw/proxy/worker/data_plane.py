@@ -114,16 +114,27 @@ class LocalDataPlane:
         self.log = AccessLog(settings.log.access)
         self.bounds = Bounds()
         self._deadlines = Deadlines(loop, _shortest(settings))
-        on_suspect = partial(control.notify, topics.HOST_UNREACHABLE)
-        self.pools = Pools(settings, loop, self._deadlines, self.bounds, on_suspect)
-        self.pools.make_pool = _pool_of
-        self.pools.link_url = lambda host: self.routes.urls.pools().link(host)
+        self.pools: Pools = Pools(
+            settings,
+            loop,
+            self._deadlines,
+            self.bounds,
+            on_suspect=partial(control.notify, topics.HOST_UNREACHABLE),
+            make_pool=_pool_of,
+            link_url=lambda host: self.routes.urls.pools().link(host),
+        )
         self.pools.dialler.avoid(process.own, frozenset())
-        self.proxy = self.pools.handler = Proxy(settings, self.pools, self.counters, self.log)
-        self.links = self.proxy.router.peers = PeerLinks(self.pools)
+        self.links = PeerLinks(self.pools)
+        self.proxy = Proxy(
+            settings,
+            self.pools,
+            self.counters,
+            self.log,
+            peers=self.links,
+            issuers=self,
+            on_stale_clusters=partial(control.notify, topics.CLUSTERS_STALE, None),
+        )
         self.proxy.router.own_vhost = _own_vhost(api)
-        self.proxy.router.ask_for_clusters = partial(control.notify, topics.CLUSTERS_STALE, None)
-        self.proxy.filters.callers.source = self
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds
         )

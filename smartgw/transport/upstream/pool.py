@@ -668,7 +668,11 @@ class Pools:
         deadlines: Deadlines,
         bounds: Bounds,
         on_suspect: Callable[[str], None],
+        *,
+        make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
+        link_url: Callable[[HostEntry], HostPool] | None = None,
     ) -> None:
+        """`make_pool` creates the pool of a host, and `link_url` returns the pool of a URL."""
         self.dialler = Dialler(settings, loop, deadlines, bounds, self.freed)
         self.loop = loop
         self.deadlines = deadlines
@@ -683,10 +687,8 @@ class Pools:
         self.questions = TokenBucket(RATE, BURST)
         self.wanting: dict[ExchangePool, None] = {}
         """Who would open a connection if there were room, in the order of its coming free."""
-        self.make_pool: Callable[[Pools, HostEntry], HostPool] = HostPool
-        """Makes the link to a host."""
-        self.link_url: Callable[[HostEntry], HostPool]
-        """Returns the pool of an address that is no host's."""
+        self._make_pool = make_pool
+        self._link_url = link_url
         self.resting: dict[Resting, None] = {}
         """Who has idle connections, and perhaps some that have none any more."""
         self._links: dict[HostEntry, HostPool] = {}
@@ -723,11 +725,12 @@ class Pools:
         link = self._links.get(host)
         if link is None:
             if host.url is not None:
-                return self.link_url(host)
+                assert self._link_url is not None, "rules with URLs need `link_url`"
+                return self._link_url(host)
             links = self._by_host.setdefault(host.host_id, [])
             link = next((one for one in links if one.serves(host)), None)
             if link is None:
-                link = self.make_pool(self, host)
+                link = self._make_pool(self, host)
                 links.append(link)
             self._links[host] = link
             link.entries.append(host)

@@ -84,7 +84,7 @@ class Catalogues:
         loop = asyncio.get_running_loop()
         settings, counters = Settings.model_validate(SETTINGS), Counters()
         pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
-        self._path = pools.handler = Proxy(settings, pools, counters, None)
+        self._path = Proxy(settings, pools, counters, None)
         Metering(self._path, settings, random_key=bytes(32))
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._keys: dict[str, str] = {}

@@ -65,7 +65,7 @@ class Entry:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
         pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
-        self.path = pools.handler = Proxy(settings, pools, Counters(), None)
+        self.path = Proxy(settings, pools, Counters(), None)
         self.link = Still(cluster_id="c2")
         peers: Any = SimpleNamespace(link=lambda _: self.link)
         self.path.router.peers = peers

@@ -1,0 +1,55 @@
+"""A worker process does not load the control plane."""
+
+import json
+import subprocess
+import sys
+
+from smartgw.app import feature_classes
+from tests.support.local_plane import SETTINGS
+
+DATA_MODULES = [feature.data for feature in feature_classes() if feature.data]
+WORKER = """
+import asyncio, importlib, json, pkgutil, sys
+from smartgw.proxy.worker.data_plane import ProcessConfig
+from smartgw.proxy.worker.main import Worker
+from smartgw.proxy.worker.messages import Configure
+
+settings, modules = json.loads(sys.argv[1])
+
+async def main():
+    Worker(())._configure(Configure(settings, None, ProcessConfig(modules=tuple(modules))))
+
+asyncio.run(main())
+idle = list(sys.modules)
+for module in modules:
+    package = importlib.import_module(module.rpartition(".")[0])
+    for late in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+        importlib.import_module(late.name)
+print(json.dumps([idle, list(sys.modules)]))
+"""
+
+
+def is_control_plane(module: str) -> bool:
+    match module.split("."):
+        case ["smartgw", "features", _, part, *_]:
+            return part not in ("data", "settings")
+        case ["smartgw", layer, *_]:
+            return layer in ("app", "control", "state")
+        case [package, *_]:
+            return package == "nats"
+    return False
+
+
+def test_a_worker_imports_no_control_plane() -> None:
+    """11.1: neither when it starts, nor when a feature loads its late parts."""
+    command = [sys.executable, "-c", WORKER, json.dumps([SETTINGS, DATA_MODULES])]
+    idle, loaded = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert set(DATA_MODULES) <= set(idle)
+    assert [module for module in loaded if is_control_plane(module)] == []
+    late = {
+        "smartgw.features.certificates.data.store",
+        "smartgw.features.rollouts.data.split",
+        "smartgw.transport.upstream.tunnel_client",
+        "smartgw.transport.upstream.url_pool",
+    }
+    assert not late & set(idle)
